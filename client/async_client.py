@@ -43,9 +43,9 @@ from .protocol import wire
 from .protocol.batches import Packed, append_of, largest_record, pack_rows_aside, row_of
 from .record import Record, records_of
 from .signatures import takes_as
-from .tail.pushed_pages import Place, PushedPages
+from .tail.pushed_pages import PushedPages, ReadPosition
 from .tail.tail import OnGap, Tail
-from .transport.caller import Call
+from .transport.call import Call
 from .transport.framed_pool import FramedAppend
 from .transport.retry import Attempts, settled
 from .work.exchange import Exchange
@@ -255,7 +255,7 @@ class AsyncClient(
         options = ReadOptions(limit=PAGE_RECORDS, key=key, wait_ms=POLL_MS, stream_id=stream_id)
         name = checked_stream(stream)
 
-        async def poll(place: Place) -> Page:
+        async def poll(place: ReadPosition) -> Page:
             wanted = replace(
                 options, offset=place.offset, after=place.after, stream_id=place.stream_id
             )

@@ -41,7 +41,7 @@ class NodeInfo:
     of the last three days; None if it did not.
     """
     damaged_places: int | None = None
-    """Of its files, that are being mended."""
+    """Of its files, that are being repaired."""
     file_limit: int | None = None
     """How many files it may open."""
     settings: dict[str, int] | None = None

@@ -7,7 +7,7 @@ from typing import Any
 
 from ..answers.groups import Lease
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls
 
 CHECKPOINT_S = 300.0

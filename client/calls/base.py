@@ -17,7 +17,8 @@ from ..arguments import checked_count, checked_timeout, checked_token
 from ..errors import BatchTooLarge, CuteError, RecordTooLarge
 from ..protocol import wire
 from ..record import Record
-from ..transport.caller import Call, ClusterCaller
+from ..transport.call import Call
+from ..transport.caller import ClusterCaller
 from ..transport.endpoints import Endpoints
 from ..transport.retry import Attempts
 from ..transport.trust import trust_in

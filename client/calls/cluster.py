@@ -6,7 +6,7 @@ from ..answers.cluster import NodeInfo, leader_from, node_from
 from ..arguments import checked_items
 from ..errors import Refused
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from ..transport.retry import settled
 from .base import Calls
 

@@ -35,7 +35,7 @@ from ..arguments import (
 from ..errors import BatchTooLarge, CuteError, LeaseLost, Refused, UnknownGroup
 from ..protocol import wire
 from ..record import records_of
-from ..transport.caller import Call
+from ..transport.call import Call
 from ..transport.retry import settled
 from .conditions import conditions_of
 from .terms import TermCalls

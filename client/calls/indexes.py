@@ -19,7 +19,7 @@ from ..errors import InvalidRequest, UnknownIndex
 from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import each_record
 from .read_options import CONSISTENCIES, ORDERS
 from .terms import Term, TermCalls, index_path, text_of

@@ -8,7 +8,7 @@ from ..answers.jobs import JobInfo, jobs_from
 from ..answers.streams import Receipt, receipt_from
 from ..arguments import checked_count, checked_group, checked_stream
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls
 
 PAGE_JOBS = 1_000

@@ -25,7 +25,7 @@ from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, U
 from ..protocol import wire
 from ..record import Record
 from ..signatures import takes_as
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls, each_record
 from .gathered import Gathered
 from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions

@@ -9,7 +9,7 @@ from ..arguments import checked_config, checked_count, checked_stream
 from ..errors import UnknownStream
 from ..partitions import partition_of
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls
 
 

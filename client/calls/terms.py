@@ -20,7 +20,7 @@ from ..answers.conditions import Condition, NoMatch
 from ..answers.indexes import index_from
 from ..arguments import checked_index, checked_stream
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls
 
 Term: TypeAlias = bytes | str | float | bool

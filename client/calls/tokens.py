@@ -8,7 +8,7 @@ from ..answers.tokens import TokenInfo, secret_from, tokens_from
 from ..arguments import checked_count, checked_items
 from ..errors import Refused
 from ..protocol import wire
-from ..transport.caller import Call
+from ..transport.call import Call
 from .base import Calls
 
 

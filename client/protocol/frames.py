@@ -1,4 +1,4 @@
-"""Frames as a client writes and reads them: appends, followers and their answers without HTTP.
+"""Frames as a client writes and reads them: appends, subscribers and their answers without HTTP.
 
 `node/frames/codec.py` describes them. Pure, no I/O. Members of answers that this version does not
 know are passed over.

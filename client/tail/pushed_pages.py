@@ -23,7 +23,7 @@ _UNPACKED_BYTES_MAX = 1 << 62
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ReadPosition:
     """Where a reader goes on, and in what."""
 
     offset: int | None
@@ -42,7 +42,7 @@ class PushedPages:
         stream: str,
         stream_id: str | None,
         *,
-        poll: Callable[[Place], Awaitable[Page]],
+        poll: Callable[[ReadPosition], Awaitable[Page]],
         polls_only: bool,
     ) -> None:
         """`poll` asks for the page at a place where none is pushed."""
@@ -60,7 +60,7 @@ class PushedPages:
         """Return the page at `offset`: the next one pushed, or the first of a new subscription."""
         page = None if self._polls_only else await self._pushed(offset)
         if page is None:
-            page = await self._poll(Place(offset, self._stream_id, self._after()))
+            page = await self._poll(ReadPosition(offset, self._stream_id, self._after()))
         self._stream_id = page.stream_id
         self._seen = page.index
         return page

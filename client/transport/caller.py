@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import logging
 import ssl
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from copy import copy
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Generic, TypeVar
 
@@ -26,10 +26,11 @@ from ..errors import (
 from ..partitions import tell_of_partitions
 from ..protocol import wire
 from ..protocol.frames import MalformedFrame, PageHead
+from .call import Call
 from .endpoints import Endpoints
 from .failures import NoAnswer, NotSent
 from .framed import Subscription
-from .framed_pool import FramedAnswer, FramedAppend, FramedPool
+from .framed_pool import FramedAnswer, FramedPool
 from .http import HttpAnswer, HttpPool
 from .leader_watch import LeaderWatch
 from .lifetime import Lifetime
@@ -48,37 +49,6 @@ PATIENCE_S = 5.0
 BODY_BYTES_PER_S = 2 * 1024 * 1024
 SERVER_SHARE = 0.8
 """Share of an attempt's time the node is told to use, so that its answer can still arrive."""
-
-
-@dataclass(frozen=True, slots=True)
-class Call:
-    """A request, before it is known which node serves it."""
-
-    method: str
-    """A QUERY is a GET with its parameters in the body; a GET that is too long becomes one."""
-    path: str
-    query: Mapping[str, int | str | bytes | None] = field(default_factory=dict)
-    """An `after` of None stands for this session's token."""
-    headers: Mapping[str, str] = field(default_factory=dict)
-    body: bytes | None = None
-    content_type: str = wire.JSON
-    wait_s: float = 0.0
-    """How long the node may hold the request back (long poll)."""
-    writes: bool = False
-    """It changes something, so that without an answer the outcome is unknown."""
-    repeatable: bool = True
-    """It may be sent again after an attempt with unknown outcome: it happens once all the same."""
-    leader_first: bool = False
-    """The leader knows best, though every node answers."""
-    tells_timeout: bool = False
-    """It takes a `timeout_ms` parameter."""
-    framed: FramedAppend | None = None
-    """The same append for a framed connection, if there is one; the body is its batch."""
-
-    @property
-    def shows_session(self) -> bool:
-        """It asks for an answer as new as this session's token."""
-        return "after" in self.query and self.query["after"] is None
 
 
 T = TypeVar("T")

@@ -87,7 +87,7 @@ class HttpAnswer:
         return wire.decode_body(self.content_type, self.body)
 
 
-class Place(NamedTuple):
+class Destination(NamedTuple):
     """Where the requests to a node go, from its base URL."""
 
     host: str
@@ -98,7 +98,7 @@ class Place(NamedTuple):
 
 
 @lru_cache(64)
-def place_of(node: str) -> Place:
+def destination_of(node: str) -> Destination:
     parts = urlsplit(node)
     assert parts.hostname is not None
     is_secured = parts.scheme == "https"
@@ -108,7 +108,7 @@ def place_of(node: str) -> Place:
         pair = f"{unquote(parts.username)}:{unquote(parts.password or '')}"
         headers["Authorization"] = f"Basic {b64encode(pair.encode()).decode()}"
     port = parts.port or (443 if is_secured else 80)
-    return Place(parts.hostname, port, is_secured, quote(parts.path, safe="/%"), headers)
+    return Destination(parts.hostname, port, is_secured, quote(parts.path, safe="/%"), headers)
 
 
 class Lost(NoAnswer):
@@ -228,7 +228,7 @@ class HttpPool:
         Redirects are not followed. Raises NotSent, also where something else than a node answers
         that it will not do it; NoAnswer; ClientUnusable after `close`.
         """
-        place = place_of(node)
+        place = destination_of(node)
         headers = {**place.headers, **headers}
         if self.token is not None:
             headers["Authorization"] = f"Bearer {self.token}"
@@ -273,7 +273,7 @@ class HttpPool:
         if not idle[0].is_usable:
             idle.popleft().abort()
 
-    async def _connect(self, place: Place, timeout_s: float) -> HttpConnection:
+    async def _connect(self, place: Destination, timeout_s: float) -> HttpConnection:
         """Raises NotSent."""
         trust = trust_now(self.trust) if place.is_secured else None
         try:

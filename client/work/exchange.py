@@ -14,7 +14,8 @@ from ..answers.cluster import members_of
 from ..errors import ClientUnusable
 from ..protocol import wire
 from ..record import Record
-from ..transport.caller import Call, ClusterCaller
+from ..transport.call import Call
+from ..transport.caller import ClusterCaller
 from ..transport.retry import Attempts
 
 
