@@ -29,7 +29,7 @@ from .http.handlers.health import why_not_ready
 from .logs import LogFiles, LoopErrors
 from .reload import reload
 from .replica_settings import replica_config
-from .requests.context import Context
+from .requests.admission.context import Context
 from .server import Server
 from .service_manager import ServiceManager
 

@@ -14,9 +14,9 @@ from ..replication.tls.certificates import BadCertificate, Certificates
 from .config import SETTINGS, ConfigError, NodeConfig
 from .logs import configure_logging
 from .replica_settings import replica_config
-from .requests.access import root_tokens
-from .requests.certificates import certificates_of
-from .requests.context import Context
+from .requests.admission.access import root_tokens
+from .requests.admission.certificates import certificates_of
+from .requests.admission.context import Context
 
 logger = logging.getLogger(__name__)
 

@@ -22,8 +22,8 @@ from .http.app import App
 from .http.connection import HttpConnection
 from .kafka.broker import Broker
 from .kafka.connection import KafkaConnection
-from .requests.context import Context
-from .requests.place import Place
+from .requests.admission.context import Context
+from .requests.admission.slot import ConnectionSlot
 from .requests.problems import invalid
 
 _RECEIVED_BYTES_MAX = 64 * KiB
@@ -108,18 +108,18 @@ class _Newcomer(asyncio.Protocol):
         self._broker = broker
         self._http = http
         self._begun = b""
-        self._place: Place
+        self._slot: ConnectionSlot
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         cast("Any", transport).max_size = _RECEIVED_BYTES_MAX
         self._context.strangers.add(self._transport)
-        self._place = Place(self._context, self._transport)
+        self._slot = ConnectionSlot(self._context, self._transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._context.strangers.discard(self._transport)
-        self._place.leave()
+        self._slot.leave()
 
     def data_received(self, data: bytes) -> None:
         begun = self._begun = self._begun + data
@@ -127,13 +127,13 @@ class _Newcomer(asyncio.Protocol):
             return
         successor: asyncio.Protocol
         if begun.startswith(PREAMBLE_BEGIN):
-            successor = FramedConnection(self._context, self._feeds, self._place)
+            successor = FramedConnection(self._context, self._feeds, self._slot)
         elif begun[0] == 0:  # of a size: no HTTP begins so, nor do frames
-            successor = KafkaConnection(self._broker, self._place)
+            successor = KafkaConnection(self._broker, self._slot)
         else:
             self._context.strangers.discard(self._transport)
             loop = asyncio.get_running_loop()
-            successor = HttpConnection(self._context, self._place, self._http, loop)
+            successor = HttpConnection(self._context, self._slot, self._http, loop)
         self._transport.set_protocol(successor)
         successor.connection_made(self._transport)
         successor.data_received(begun)
@@ -157,8 +157,8 @@ def _handshakes(context: Context, certificates: Certificates) -> Handshakes:
             transport.write(problem_frame(context, 0, problem))
             transport.close()
             return
-        place = Place(context, transport)
-        http = HttpConnection(context, place, refusing, asyncio.get_running_loop())
+        slot = ConnectionSlot(context, transport)
+        http = HttpConnection(context, slot, refusing, asyncio.get_running_loop())
         transport.set_protocol(http)
         http.connection_made(transport)
         http.data_received(begun)

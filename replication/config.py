@@ -45,7 +45,7 @@ class Limits:
     """Bounds of every queue and buffer, in bytes unless said otherwise."""
 
     entry_bytes: int = 1 * MiB
-    """Waiting appends are coalesced into one Raft entry up to this size."""
+    """Waiting appends are batched into one Raft entry up to this size."""
     uncommitted_bytes: int = 64 * MiB
     """Appends that wait for their majority; above it new ones are throttled."""
     unwritten_bytes: int = 32 * MiB

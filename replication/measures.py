@@ -68,7 +68,7 @@ class Measures:
     checkpoints: int = 0
     checkpoint_s: float | None = None
     """How long the last checkpoint took."""
-    mended_bytes: int = 0
+    repaired_bytes: int = 0
     """Written in the place of damaged bytes."""
     scrubbed_bytes: int = 0
     """Read in the background to look for damage."""
@@ -123,7 +123,7 @@ class Vitals:
     """Appended to them, the ones that are gone included."""
     stream_bytes: int
     damaged_places: int
-    unmended_places: int
+    unrepaired_places: int
     """Of these, the ones that no other node could help with so far."""
     cached_bytes: int
     """Batches kept in memory for readers."""

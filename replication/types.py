@@ -351,7 +351,7 @@ class NodeStatus:
     of the last three days; None if it did not.
     """
     damaged_places: int | None
-    """Of its files, that are being mended."""
+    """Of its files, that are being repaired."""
     file_limit: int | None
     """How many files it may open."""
     settings: dict[str, int] | None

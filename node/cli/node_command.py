@@ -88,8 +88,8 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
 
 def _reload(running: int, config: NodeConfig) -> None:
     """Tell the process to read its settings, if it can go by them. Raises ConfigError."""
-    from ..requests.access import root_tokens
-    from ..requests.certificates import certificates_of
+    from ..requests.admission.access import root_tokens
+    from ..requests.admission.certificates import certificates_of
 
     root_tokens(config)
     certificates = certificates_of(config)

@@ -95,7 +95,7 @@ class Span(int):
     """Milliseconds, likewise."""
 
 
-class Moment(int):
+class Timestamp(int):
     """Milliseconds since the epoch, likewise."""
 
 
@@ -137,7 +137,7 @@ def in_words(value: object) -> str:
         return about_size(value)
     if isinstance(value, Span):
         return about_duration(value)
-    if isinstance(value, Moment):
+    if isinstance(value, Timestamp):
         return moment_text(value)
     return _text(value)
 

@@ -11,7 +11,7 @@ import click
 from ...client.calls.streams import StreamCalls
 from ...common.units import about_duration
 from .connect import json_option, on_loop, reaching, server_option, stream_names
-from .output import Moment, Size, Span, print_facts, print_json, print_table
+from .output import Size, Span, Timestamp, print_facts, print_json, print_table
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
@@ -159,7 +159,7 @@ def _show(stream: StreamInfo, *, as_json: bool) -> None:
     if stream.partitions:
         facts["partitions"] = " ".join(stream.partitions)
     if stream.last_timestamp is not None:
-        facts["last_timestamp"] = Moment(stream.last_timestamp)
+        facts["last_timestamp"] = Timestamp(stream.last_timestamp)
     print_facts(facts | config)
 
 

@@ -1,1 +1,1 @@
-"""The framed protocol: appends and followers without HTTP, on the same port."""
+"""The framed protocol: appends and subscribers without HTTP, on the same port."""

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from ...replication.types import Receipt
-from ..requests.context import Context
-from ..requests.pages import Page
+from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
+from ..requests.reads.pages import Page
 from . import codec as frames
 
 

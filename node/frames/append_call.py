@@ -18,12 +18,12 @@ from msgspec import UnsetType
 from ...replication.errors import ReplicationError
 from ...replication.replica import Replica
 from ...replication.types import Append, Receipt
-from ..requests.access import ANYBODY, Caller
-from ..requests.appends import Sent, append_of, small_append_of
-from ..requests.conditions import conditions_of
-from ..requests.context import Context
+from ..requests.admission.access import ANYBODY, Caller
+from ..requests.admission.context import Context
 from ..requests.names import checked_key, checked_name
 from ..requests.problems import Problem, invalid, problem_of
+from ..requests.writes.appends import Sent, append_of, small_append_of
+from ..requests.writes.conditions import conditions_of
 from . import codec as frames
 from .answers import problem_frame, receipt_frame
 from .codec import AppendHead, Frame, MalformedFrame

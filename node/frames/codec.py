@@ -1,4 +1,4 @@
-"""Frames as bytes: appends and followers without HTTP, on the same port. No I/O.
+"""Frames as bytes: appends and subscribers without HTTP, on the same port. No I/O.
 
 A client that speaks frames begins with eight bytes that can begin no HTTP request; frames in both
 directions follow. Numbers are little-endian.

@@ -18,18 +18,18 @@ import msgspec
 
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
-from ..requests.access import ANYBODY, STRANGER
-from ..requests.context import Context
-from ..requests.freshness import caller_of
+from ..requests.admission.access import ANYBODY, STRANGER
+from ..requests.admission.context import Context
+from ..requests.admission.slot import ConnectionSlot
 from ..requests.names import checked_name
-from ..requests.place import Place
 from ..requests.problems import Problem, invalid, problem_of
+from ..requests.reads.freshness import caller_of
 from . import codec as frames
 from .answers import hello, problem_frame
 from .append_call import ROUTE, AppendCall
 from .codec import FollowHead, Frame, FrameReader, MalformedFrame
 from .feeds import ROUTE as FOLLOW_ROUTE
-from .feeds import Feeds, Follower
+from .feeds import Feeds, Subscriber
 
 REQUESTS_MAX: Final = 1024
 """Under way at a time on one connection."""
@@ -50,10 +50,10 @@ _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 class FramedConnection(asyncio.Protocol):
     """Takes over a connection that began with the preamble, which it receives again."""
 
-    def __init__(self, context: Context, feeds: Feeds, place: Place) -> None:
+    def __init__(self, context: Context, feeds: Feeds, slot: ConnectionSlot) -> None:
         self._context = context
         self._feeds = feeds
-        self._place = place
+        self._slot = slot
         self._transport: asyncio.Transport
         self._caller = ANYBODY if context.access.is_open else STRANGER
         self._identifying: asyncio.Task[None] | None = None
@@ -65,7 +65,7 @@ class FramedConnection(asyncio.Protocol):
         self._under_way = 0
         self._not_queued: asyncio.Task[None] | None = None
         """The newest append that another thread looks at."""
-        self._followers: dict[int, Follower] = {}
+        self._subscribers: dict[int, Subscriber] = {}
         self._answers: list[bytes] = []
         self._pushed_bytes = 0
         self._turn_wait: asyncio.Task[None] | None = None
@@ -89,13 +89,13 @@ class FramedConnection(asyncio.Protocol):
     def connection_lost(self, exc: BaseException | None) -> None:
         self._is_closing = True
         self._context.strangers.discard(self._transport)
-        self._place.leave()
+        self._slot.leave()
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
         self._answers.clear()
-        for follower in self._followers.values():
-            follower.end()
-        self._followers.clear()
+        for subscriber in self._subscribers.values():
+            subscriber.end()
+        self._subscribers.clear()
         if self._watch is not None:
             self._watch.cancel()
 
@@ -117,7 +117,7 @@ class FramedConnection(asyncio.Protocol):
         self._preamble += data[: size - len(self._preamble)]
         if len(self._preamble) < size:
             return b""
-        if self._place.is_surplus:
+        if self._slot.is_surplus:
             self._end(Problem("throttled", f"{self._context.connections} connections are open"))
             return b""
         if self._preamble != frames.PREAMBLE:
@@ -179,7 +179,7 @@ class FramedConnection(asyncio.Protocol):
                 self._hold_partial()
                 break
             self._frames += 1
-            self._place.heard()
+            self._slot.heard()
             if self._caller is STRANGER:
                 self._on_token(frame)
             elif frame.kind in (frames.FOLLOW, frames.CREDIT, frames.UNFOLLOW):
@@ -197,7 +197,7 @@ class FramedConnection(asyncio.Protocol):
 
     async def _go_on(self) -> None:
         count = min(FRAMES_PER_TURN, 1 + self._reader.held_bytes // _FRAME_BYTES)
-        await self._context.turns.take(self._place.share, FRAME_US * count)
+        await self._context.turns.take(self._slot.share, FRAME_US * count)
         self._turn_wait = None
         if not self._is_closing:
             self._work(has_turn=True)
@@ -211,34 +211,34 @@ class FramedConnection(asyncio.Protocol):
 
     def _on_follow(self, frame: Frame) -> None:
         """Begin, feed or end a read that stays open."""
-        follower = self._followers.get(frame.request_id)
+        subscriber = self._subscribers.get(frame.request_id)
         if frame.kind == frames.FOLLOW:
             self._follow(frame)
         elif frame.kind == frames.CREDIT:
             credit = frames.credit_of(frame.payload)
-            if follower is not None:
-                follower.allow(credit)
-        elif follower is not None:
-            del self._followers[frame.request_id]
-            follower.end()
+            if subscriber is not None:
+                subscriber.allow(credit)
+        elif subscriber is not None:
+            del self._subscribers[frame.request_id]
+            subscriber.end()
 
     def _follow(self, frame: Frame) -> None:
         context = self._context
         try:
             context.access.check_good(self._caller)
             context.live_replica()
-            if frame.request_id in self._followers:
+            if frame.request_id in self._subscribers:
                 raise invalid("request_id", "is in use for another FOLLOW")
             head = _follow_head(frame.payload)
             self._caller.check("read", stream=head.stream)
             self._caller.admit()
-            follower = self._feeds.follow(self, frame.request_id, head, self._caller)
+            subscriber = self._feeds.follow(self, frame.request_id, head, self._caller)
         except (Problem, ReplicationError) as error:
             problem = problem_of(error, writes=False)
             context.traffic.count_answer(FOLLOW_ROUTE, problem.status)
             self.push(problem_frame(context, frame.request_id, problem))
         else:
-            self._followers[frame.request_id] = follower
+            self._subscribers[frame.request_id] = subscriber
 
     def _hold_partial(self) -> None:
         """Count what there is of a frame against the budget, or read past it."""
@@ -275,8 +275,8 @@ class FramedConnection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self._is_write_paused = False
         self._resumed += 1
-        for follower in self._followers.values():
-            follower.look_for_room()
+        for subscriber in self._subscribers.values():
+            subscriber.look_for_room()
         if self._is_read_paused:
             self._have_turn()
 
@@ -292,8 +292,8 @@ class FramedConnection(asyncio.Protocol):
             self._have_turn()
         else:
             self._flush()
-            if not self._followers:
-                self._place.rest()
+            if not self._subscribers:
+                self._slot.rest()
 
     def push(self, frame: bytes) -> None:
         """Send what nobody waits for, with what else goes soon."""
@@ -307,8 +307,8 @@ class FramedConnection(asyncio.Protocol):
             self._have_turn()
 
     def forget(self, request_id: int) -> None:
-        """A follower has ended by itself."""
-        self._followers.pop(request_id, None)
+        """A subscriber has ended by itself."""
+        self._subscribers.pop(request_id, None)
 
     @property
     def is_choked(self) -> bool:
@@ -350,7 +350,7 @@ class FramedConnection(asyncio.Protocol):
         """End a connection on which nothing has moved since the last look."""
         has_part = self._reader.held_bytes > 0
         before, self._seen = self._seen, (self._frames, self._resumed, has_part)
-        is_in_use = self._under_way > 0 or bool(self._followers)
+        is_in_use = self._under_way > 0 or bool(self._subscribers)
         if self._seen != before or (is_in_use and not self._is_write_paused):
             self._idle_s = 0.0
         elif self._is_write_paused:

@@ -1,12 +1,12 @@
-"""Followers: clients to whom stored batches are pushed as they are committed.
+"""Subscribers: clients to whom stored batches are pushed as they are committed.
 
     FOLLOW ──> catching up, a task of its own ──> live, fed with all others of its stream
                     ^        until the high watermark         │
                     └──────── no credit, or choked ───────────┘
 
 A stream's feed is one task, however many follow: it waits once, reads once, and the same bytes go
-to all. The more there are, the longer it lets records gather before its next round. A follower that
-takes no more than it is given leaves the feed and reads for itself until it has caught up.
+to all. The more there are, the longer it lets records gather before its next round. A subscriber
+that takes no more than it is given leaves the feed and reads for itself until it has caught up.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from msgspec import UNSET
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ...replication.types import StreamInfo
-from ..requests.access import Caller
-from ..requests.context import Context
-from ..requests.freshness import reach_index, started, with_stream
-from ..requests.pages import Page, first_offset, read_page
+from ..requests.admission.access import Caller
+from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX, ReadQuery
+from ..requests.reads.freshness import reach_index, started, with_stream
+from ..requests.reads.pages import Page, first_offset, read_page
 from . import codec as frames
 from .answers import page_payload, problem_frame
 from .codec import FollowHead
@@ -37,14 +37,14 @@ ROUTE: Final = ("door", "FOLLOW")
 PAGE_BYTES: Final = 256 * KiB
 """Looked at and sent at a time."""
 PAUSE_S_EACH: Final = 0.0003
-"""Between two rounds of a feed, for each follower."""
+"""Between two rounds of a feed, for each subscriber."""
 PAUSE_S_MAX: Final = 0.007
 _PAUSE_S_MIN: Final = 0.001
 _EVERYTHING: Final = ReadQuery(limit=INTEGER_MAX, max_bytes=INTEGER_MAX)
 
 
 class Outlet(Protocol):
-    """What a follower needs of its connection."""
+    """What a subscriber needs of its connection."""
 
     @property
     def is_choked(self) -> bool:
@@ -54,44 +54,46 @@ class Outlet(Protocol):
         """Send what nobody waits for, with what else goes soon."""
 
     def forget(self, request_id: int) -> None:
-        """A follower has ended by itself."""
+        """A subscriber has ended by itself."""
 
 
 class Feeds:
-    """All followers of one node."""
+    """All subscribers of one node."""
 
     def __init__(self, context: Context) -> None:
         self.context = context
         self._feeds: dict[str, _Feed] = {}
         """By stream id."""
-        self._followers: set[Follower] = set()
+        self._subscribers: set[Subscriber] = set()
 
     def __len__(self) -> int:
-        return len(self._followers)
+        return len(self._subscribers)
 
-    def follow(self, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller) -> Follower:
+    def follow(
+        self, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller
+    ) -> Subscriber:
         """Raises Problem `throttled` if too many reads are open."""
         self.context.check_stopping()
-        is_open = len(self._followers) + len(self.context.polls)
+        is_open = len(self._subscribers) + len(self.context.polls)
         if is_open >= self.context.config.polls_max:
             raise Problem("throttled", f"{is_open} reads are waiting already")
-        follower = Follower(self, outlet, request_id, head, caller)
-        self._followers.add(follower)
-        return follower
+        subscriber = Subscriber(self, outlet, request_id, head, caller)
+        self._subscribers.add(subscriber)
+        return subscriber
 
-    def join(self, follower: Follower) -> bool:
-        """Feed a follower that has caught up; False if its stream's feed is ahead of it."""
-        feed = self._feeds.get(follower.stream_id)
+    def join(self, subscriber: Subscriber) -> bool:
+        """Feed a subscriber that has caught up; False if its stream's feed is ahead of it."""
+        feed = self._feeds.get(subscriber.stream_id)
         if feed is None:
-            self._feeds[follower.stream_id] = _Feed(self, follower)
+            self._feeds[subscriber.stream_id] = _Feed(self, subscriber)
             return True
-        return feed.join(follower)
+        return feed.join(subscriber)
 
-    def leave(self, follower: Follower) -> None:
-        self._followers.discard(follower)
-        feed = self._feeds.get(follower.stream_id)
-        if feed is not None and feed.leave(follower):
-            del self._feeds[follower.stream_id]
+    def leave(self, subscriber: Subscriber) -> None:
+        self._subscribers.discard(subscriber)
+        feed = self._feeds.get(subscriber.stream_id)
+        if feed is not None and feed.leave(subscriber):
+            del self._feeds[subscriber.stream_id]
 
     def ended(self, feed: _Feed) -> None:
         if self._feeds.get(feed.stream.id) is feed:
@@ -99,18 +101,18 @@ class Feeds:
 
     def look_at_callers(self) -> None:
         """Called now and then: end the reads of those whose tokens are no good any more."""
-        for follower in list(self._followers):
-            end = self.context.end_of(follower.caller)
+        for subscriber in list(self._subscribers):
+            end = self.context.end_of(subscriber.caller)
             if end is not None:
-                follower.fail(end)
+                subscriber.fail(end)
 
     def stop(self) -> None:
-        """The node stops: its followers go on elsewhere."""
-        for follower in list(self._followers):
-            follower.fail(Problem("shutting_down", "this node is stopping; ask another one"))
+        """The node stops: its subscribers go on elsewhere."""
+        for subscriber in list(self._subscribers):
+            subscriber.fail(Problem("shutting_down", "this node is stopping; ask another one"))
 
 
-class Follower:
+class Subscriber:
     """One FOLLOW of a connection, until it fails or ends."""
 
     def __init__(
@@ -236,38 +238,38 @@ class Follower:
 
 
 class _Feed:
-    """The followers of one stream that have all of it but what the next round brings."""
+    """The subscribers of one stream that have all of it but what the next round brings."""
 
-    def __init__(self, feeds: Feeds, first: Follower) -> None:
+    def __init__(self, feeds: Feeds, first: Subscriber) -> None:
         self.stream = first.stream
         self._feeds = feeds
         self._context = feeds.context
         self._offset = first.offset
-        self._followers = {first}
+        self._subscribers = {first}
         self._task = asyncio.get_running_loop().create_task(self._run())
 
-    def join(self, follower: Follower) -> bool:
-        if follower.offset < self._offset:
+    def join(self, subscriber: Subscriber) -> bool:
+        if subscriber.offset < self._offset:
             return False
-        self._followers.add(follower)
+        self._subscribers.add(subscriber)
         return True
 
-    def leave(self, follower: Follower) -> bool:
+    def leave(self, subscriber: Subscriber) -> bool:
         """True if that was the last one: the feed has ended."""
-        if follower not in self._followers:
+        if subscriber not in self._subscribers:
             return False
-        self._followers.discard(follower)
-        if not self._followers:
+        self._subscribers.discard(subscriber)
+        if not self._subscribers:
             self._task.cancel()
-        return not self._followers
+        return not self._subscribers
 
     async def _run(self) -> None:
         try:
-            while self._followers:
+            while self._subscribers:
                 await self._round()
         except Exception as error:
-            for follower in list(self._followers):
-                follower.fail(error)
+            for subscriber in list(self._subscribers):
+                subscriber.fail(error)
         finally:
             self._feeds.ended(self)
 
@@ -285,18 +287,18 @@ class _Feed:
         context.answers.give_back(page.held_bytes)
         self._send(page)
         self._offset = page.next_offset
-        pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._followers))
+        pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))
         await asyncio.sleep(pause_s if pause_s >= _PAUSE_S_MIN else 0)
 
     def _send(self, page: Page) -> None:
         name = self.stream.name
         shared = page_payload(self._context, name, page, page.start)
-        for follower in list(self._followers):
-            if not follower.has_room:
-                self._followers.discard(follower)
-                follower.fall_behind()
-            elif follower.offset == page.start:
-                follower.send(shared, page.next_offset)
-            elif follower.offset < page.next_offset:
-                payload = page_payload(self._context, name, page, follower.offset)
-                follower.send(payload, page.next_offset)
+        for subscriber in list(self._subscribers):
+            if not subscriber.has_room:
+                self._subscribers.discard(subscriber)
+                subscriber.fall_behind()
+            elif subscriber.offset == page.start:
+                subscriber.send(shared, page.next_offset)
+            elif subscriber.offset < page.next_offset:
+                payload = page_payload(self._context, name, page, subscriber.offset)
+                subscriber.send(payload, page.next_offset)

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ..requests.access import STRANGER
-from ..requests.context import Context
+from ..requests.admission.access import STRANGER
+from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, TABLE, Problem, describe
 from .bodies import BATCHES, JSON, MSGPACK
 from .browsers import let_read
@@ -93,8 +93,8 @@ def put_marks(request: Request, response: web.StreamResponse) -> None:
 @asynccontextmanager
 async def delivering(request: Request) -> AsyncIterator[None]:
     """Write in here: raises ConnectionResetError, and cuts the client off, if it takes too long."""
-    place = request.place
-    place.rest()
+    slot = request.slot
+    slot.rest()
     try:
         async with asyncio.timeout(WRITE_TIMEOUT_S):
             yield
@@ -102,7 +102,7 @@ async def delivering(request: Request) -> AsyncIterator[None]:
         if request.transport is not None:
             request.transport.abort()
         raise ConnectionResetError("the client does not receive its answer") from error
-    place.heard()
+    slot.heard()
 
 
 async def begin(request: Request, response: web.StreamResponse) -> None:

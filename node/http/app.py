@@ -14,11 +14,11 @@ from typing import Any, Final
 from aiohttp import web
 
 from ...replication.errors import ReplicationError
-from ..requests.access import ANYBODY, STRANGER
-from ..requests.context import Context
-from ..requests.freshness import caller_of
+from ..requests.admission.access import ANYBODY, STRANGER
+from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX
+from ..requests.reads.freshness import caller_of
 from .answers import problem_response, put_marks
 from .bodies import forget_body
 from .browsers import Browsers, is_preflight
@@ -59,17 +59,17 @@ class App:
     ) -> Request:
         request = Request(message, content, connection, writer, task, self._loop)
         request.context = self._context
-        request.place = connection.place
+        request.slot = connection.slot
         request.forwarder = self._forwarder
         request.history = self._history
         return request
 
     async def _answer(self, request: Request) -> web.StreamResponse:
         """Answer it, also if it fails; measure it, and give back what its body took."""
-        context, place = self._context, request.place
+        context, slot = self._context, request.slot
         began = time.perf_counter()
         status: int | None = None
-        place.heard()
+        slot.heard()
         context.begin()
         try:
             try:
@@ -85,7 +85,7 @@ class App:
         finally:
             request.caller.charge(request.body_bytes_taken)
             forget_body(request)
-            place.rest()
+            slot.rest()
             context.end()
             route = (request.address or "unmatched", request.method if request.address else "any")
             context.traffic.count_answer(route, status)
@@ -98,8 +98,8 @@ class App:
         routes, request.names = _at(request.rel_url.path_safe)
         route = routes.get("GET" if request.method == "QUERY" else request.method)
         request.address = None if route is None else route.path
-        await context.turns.take(request.place.share)
-        if request.place.is_surplus:
+        await context.turns.take(request.slot.share)
+        if request.slot.is_surplus:
             raise Problem("throttled", f"{context.connections} connections are open already")
         self._browsers.check(request)
         is_watched = request.address in _WATCHED
@@ -171,7 +171,7 @@ def _failure(request: Request, error: Exception) -> web.Response:
         logger.exception("request failed", extra={"request_id": request.id})
     writes = request.method not in ("GET", "HEAD", "OPTIONS", "QUERY")
     response = problem_response(problem_of(error, writes=writes), request.id)
-    if request.context.stopping or request.place.is_surplus or _has_much_left(request):
+    if request.context.stopping or request.slot.is_surplus or _has_much_left(request):
         response.force_close()
     return response
 

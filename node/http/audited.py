@@ -1,4 +1,4 @@
-"""Administrative acts over HTTP, and those that were refused: `requests/audit.py` notes them."""
+"""Administrative acts over HTTP, and those that were refused: `audit.py` notes them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from aiohttp import web
 
 from ...replication.errors import NoLeader, NotLeader
-from ..requests.audit import BEGUN, DONE, Act, bounded, log
+from ..requests.admission.audit import BEGUN, DONE, Act, bounded, log
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import WriteQuery
 from .forward import FORWARDED, AnswerLost, NotConnected, on_leader

@@ -19,8 +19,8 @@ import msgspec
 from aiohttp import HttpVersion11, web
 from aiohttp.http_exceptions import HttpProcessingError
 
+from ..requests.admission.turns import bytes_us
 from ..requests.problems import Problem, invalid
-from ..requests.turns import bytes_us
 from .request import Request
 from .validation import NOTHING, fault_in_json, refusal
 
@@ -62,7 +62,7 @@ async def read_body(request: Request) -> bytes:
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "its transfer encoding is broken") from error
-        await request.context.turns.take(request.place.share, bytes_us(len(request.body)))
+        await request.context.turns.take(request.slot.share, bytes_us(len(request.body)))
     return request.body
 
 
@@ -88,13 +88,13 @@ async def _wait_for_rest(request: Request) -> bytes:
     if "Expect" in request.headers and request.version >= HttpVersion11:
         await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.writer.output_size = 0
-    request.place.rest()
+    request.slot.rest()
     try:
         async with asyncio.timeout(BODY_TIMEOUT_S):
             body = await _read(request)
     except TimeoutError as error:
         raise invalid("body", f"did not arrive within {BODY_TIMEOUT_S:.0f} s") from error
-    request.place.heard()
+    request.slot.heard()
     request.context.access.check_good(request.caller)  # who sends slowly may have lost it
     return body
 

@@ -13,8 +13,8 @@ from typing import Final
 from aiohttp import web
 
 from ...common.units import KiB
-from ..requests.context import Context
-from ..requests.place import Place
+from ..requests.admission.context import Context
+from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import Problem
 from .answers import problem_response, stamp
 
@@ -30,12 +30,12 @@ LINGER_S: Final = 1.0
 
 
 class HttpConnection(web.RequestHandler):
-    __slots__ = ("_context", "_unasked_bytes", "place")
+    __slots__ = ("_context", "_unasked_bytes", "slot")
 
     def __init__(
         self,
         context: Context,
-        place: Place,
+        slot: ConnectionSlot,
         server: web.Server,
         loop: asyncio.AbstractEventLoop,
     ) -> None:
@@ -52,7 +52,7 @@ class HttpConnection(web.RequestHandler):
         self._context = context
         self._unasked_bytes = 0
         """Of a head that is not whole yet, or of a body whose request is answered."""
-        self.place = place
+        self.slot = slot
 
     def data_received(self, data: bytes) -> None:
         """Bound what aiohttp does not: all of a head, and what follows a refusal."""
@@ -69,7 +69,7 @@ class HttpConnection(web.RequestHandler):
             self._unasked_bytes = 0
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self.place.leave()
+        self.slot.leave()
         poll = self._context.polls.get(self.transport) if self.transport is not None else None
         super().connection_lost(exc)
         if poll is not None:

@@ -26,9 +26,9 @@ from yarl import URL
 from ...common.units import KiB
 from ...replication.errors import NoLeader, NotCaughtUp, NotLeader
 from ...replication.replica import Replica
-from ..requests.freshness import started
 from ..requests.problems import Problem
 from ..requests.queries import LeaseQuery, WorkQuery, WriteQuery
+from ..requests.reads.freshness import started
 from .bodies import read_body
 from .origin import ORIGIN, signed_origin
 from .request import Request, waiting

@@ -14,12 +14,12 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType, inspect
 
 from ...common.units import KiB
-from ..requests.access import STRANGER, Caller
-from ..requests.context import Context
-from ..requests.freshness import LEVEL_TIMEOUT_S, check_lag, reach_index, started
-from ..requests.place import Place
+from ..requests.admission.access import STRANGER, Caller
+from ..requests.admission.context import Context
+from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import invalid
 from ..requests.queries import LevelQuery, Query, StreamQuery
+from ..requests.reads.freshness import LEVEL_TIMEOUT_S, check_lag, reach_index, started
 from .history import History
 from .validation import refusal
 
@@ -40,7 +40,7 @@ class Request(web.BaseRequest):
     """A request over HTTP: as aiohttp has it, and what the node knows of it by now."""
 
     context: Context
-    place: Place
+    slot: ConnectionSlot
     """Its connection's."""
     forwarder: Forwarding
     history: History

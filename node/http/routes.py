@@ -27,7 +27,6 @@ from ...replication.types import (
     TransactionReceipt,
 )
 from ..requests.names import check_names
-from ..requests.pages import PackedRecord, TextRecord
 from ..requests.problems import Problem
 from ..requests.queries import (
     AppendQuery,
@@ -39,6 +38,7 @@ from ..requests.queries import (
     WorkQuery,
     WriteQuery,
 )
+from ..requests.reads.pages import PackedRecord, TextRecord
 from .audited import audited, copied, refused
 from .bodies import Form, read_body, read_form
 from .forward import on_leader
@@ -90,8 +90,9 @@ class Route:
     on_leader: bool = False
     """Other nodes pass the request on. Its parameters are a WriteQuery."""
     needs: Role | None = "admin"
-    """Who may ask (`requests/access.py`), if the token's patterns name the stream and the group in
-    the path; None: anybody, also without a token. What is named elsewhere the handler checks.
+    """Who may ask (`requests/admission/access.py`), if the token's patterns name the stream and the
+    group in the path; None: anybody, also without a token. What is named elsewhere the handler
+    checks.
     """
     acts: tuple[int, ...] = ()
     """Statuses that say that an administrative act was done: the stream `_audit` tells of it."""

@@ -1,4 +1,4 @@
-"""Administrative acts of Kafka's clients: `requests/audit.py` notes them like those over HTTP."""
+"""Administrative acts of Kafka's clients: `audit.py` notes them like those over HTTP."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ..requests.audit import DONE, Act, bounded, log
+from ..requests.admission.audit import DONE, Act, bounded, log
 from .calls import Call, address_of
 from .protocol.fields import Values
 from .protocol.messages import Message

@@ -11,8 +11,8 @@ from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
 from ...replication.errors import NoLeader, NotLeader
-from ..requests.context import Context
-from ..requests.freshness import before_refusing
+from ..requests.admission.context import Context
+from ..requests.reads.freshness import before_refusing
 from .groups.coordinator import Coordinator
 from .partitions import Topics
 from .transactions import Transactions

@@ -10,8 +10,8 @@ from typing import Final, TypeAlias
 from ...replication.calls.backups import BACKUPS
 from ...replication.engine.forced_recovery import EVENTS
 from ...replication.state.tokens import Role
-from ..requests.access import Caller
-from ..requests.audit import AUDIT
+from ..requests.admission.access import Caller
+from ..requests.admission.audit import AUDIT
 from ..requests.names import GROUP_NAME
 from ..requests.problems import Problem
 from .broker import Broker

@@ -25,8 +25,8 @@ from typing import Final, cast
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ...storage.filesystem import Buffer
-from ..requests.access import ANYBODY, STRANGER
-from ..requests.place import Place
+from ..requests.admission.access import ANYBODY, STRANGER
+from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import Problem
 from .broker import Broker
 from .calls import Call, Outcome, address_of
@@ -72,10 +72,10 @@ class _Answer:
 class KafkaConnection(asyncio.Protocol):
     """Takes over a connection whose first byte, which it receives again, is 0."""
 
-    def __init__(self, broker: Broker, place: Place) -> None:
+    def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
         self._broker = broker
         self._context = broker.context
-        self._place = place
+        self._slot = slot
         self._transport: asyncio.Transport
         self._caller = ANYBODY if broker.context.access.is_open else STRANGER
         self._secret: str | None = None
@@ -107,13 +107,13 @@ class KafkaConnection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)
         self._transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
         self._watch_later()
-        if self._place.is_surplus:
+        if self._slot.is_surplus:
             self._end(f"{self._context.connections} connections are open")
 
     def connection_lost(self, exc: BaseException | None) -> None:
         self._is_closing = True
         self._context.strangers.discard(self._transport)
-        self._place.leave()
+        self._slot.leave()
         self._watch.cancel()
         if self._room_wait is not None:
             self._room_wait.cancel()
@@ -141,7 +141,7 @@ class KafkaConnection(asyncio.Protocol):
                 if data is None:
                     break
                 self._moves += 1
-                self._place.heard()
+                self._slot.heard()
                 self._begin(data)
         except UnsupportedRequest as error:
             self._broker.tell_once(f"a Kafka client wants what there is not: {error}")
@@ -210,7 +210,7 @@ class KafkaConnection(asyncio.Protocol):
 
     async def _outcome(self, answer: _Answer) -> Outcome:
         request = answer.request
-        await self._context.turns.take(self._place.share)
+        await self._context.turns.take(self._slot.share)
         await self._admit(answer)
         call = self._call = Call(
             self._broker,
@@ -324,7 +324,7 @@ class KafkaConnection(asyncio.Protocol):
         if not self._is_write_paused:
             self._give_back()
         if not self._answers:
-            self._place.rest()
+            self._slot.rest()
         self._work()
 
     def _give_back(self) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 from ...replication.errors import unknown_stream
 from ...replication.partitions import partition_name, whole_of
 from ...replication.types import StreamConfig
-from ..requests.context import Context
+from ..requests.admission.context import Context
 from ..requests.names import GROUP_NAME
 from .protocol.errors import UNKNOWN_TOPIC_ID, Refusal
 

@@ -24,7 +24,7 @@ from ...replication.errors import (
 )
 from ...replication.state.producers import KAFKA_SEQUENCES, TransactionState
 from ...replication.types import Append, OffsetCommit, Transaction
-from ..requests.context import Budget, Context
+from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 
 HELD_BYTES_MAX: Final = 64 * MiB

@@ -1,5 +1,5 @@
 """Tells the log what is wrong, as this node sees it: when it begins, once a minute while it lasts,
-and when it is over. Each line has the reason, the address, and the runbook that mends it.
+and when it is over. Each line has the reason, the address, and the runbook that repairs it.
 """
 
 from __future__ import annotations

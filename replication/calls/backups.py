@@ -17,7 +17,7 @@ from ...storage.segments.names import SegmentName
 from ..errors import NotReady
 from ..snapshots.source import Outdated, Rotten
 from ..types import Receipt
-from .batch_reads import MEND_S, BatchReads
+from .batch_reads import REPAIR_S, BatchReads
 from .writes import Writes
 
 BACKUPS = "_backups"
@@ -66,15 +66,15 @@ class Backups(BatchReads):
     ) -> bytes | None:
         """Bytes of a stream's segment, checked; None if it is not here, or not any more.
 
-        What is damaged is mended first; NotReady if that takes too long.
+        What is damaged is repaired first; NotReady if that takes too long.
         """
-        deadline = asyncio.get_running_loop().time() + MEND_S
+        deadline = asyncio.get_running_loop().time() + REPAIR_S
         segments = self._engine.background.snapshots.segments
         while True:
             found = await self.run(partial(segments.read, stream_id, name, position, length))
             if not isinstance(found, Rotten):
                 return None if isinstance(found, Outdated) else found
-            if not await self._mended(stream_id, found.damage, deadline):
+            if not await self._repaired(stream_id, found.damage, deadline):
                 raise NotReady(f"the segment is damaged here: {found.damage}", reason="damaged")
 
     async def note(self, text: bytes, *, timeout_s: float) -> Receipt:

@@ -14,14 +14,14 @@ from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ..disk.stream_files import StreamFiles
 from ..engine.engine import Engine
 from ..errors import Unreadable, check_range
-from ..runtime.runtime import Lane
+from ..runtime.runtime import WorkerThread
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 
 T = TypeVar("T")
 
-MEND_S = 3.0
-"""A reader waits so long for damaged bytes to be mended."""
+REPAIR_S = 3.0
+"""A reader waits so long for damaged bytes to be repaired."""
 
 
 class BatchReads:
@@ -58,8 +58,8 @@ class BatchReads:
             self._machine.recent.keep(stream.id, found, swaps)
 
     async def _from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
-        """Read from `offset` on, once more where damage was mended. OffsetTrimmed."""
-        deadline = asyncio.get_running_loop().time() + MEND_S
+        """Read from `offset` on, once more where damage was repaired. OffsetTrimmed."""
+        deadline = asyncio.get_running_loop().time() + REPAIR_S
         while True:
             try:
                 return await self.run(job)
@@ -68,7 +68,7 @@ class BatchReads:
                 check_offset(stream, offset)
                 raise
             except DamagedBatch as damage:
-                if not await self._mended(stream.id, damage, deadline):
+                if not await self._repaired(stream.id, damage, deadline):
                     raise self._unreadable(stream, damage) from damage
 
     def _unreadable(self, stream: Stream, damage: DamagedBatch) -> Unreadable:
@@ -82,13 +82,13 @@ class BatchReads:
             offset=damage.offset,
         )
 
-    async def _mended(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
-        """Wait for the damage to be mended, up to `deadline`."""
+    async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
+        """Wait for the damage to be repaired, up to `deadline`."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
 
-        def answered(is_mended: bool) -> None:
+        def answered(is_repaired: bool) -> None:
             if not answer.done():
-                answer.set_result(is_mended)
+                answer.set_result(is_repaired)
 
         self._engine.background.repairs.report(stream_id, damage, answered)
         try:
@@ -110,7 +110,7 @@ class BatchReads:
             else:
                 result.set_result(future.result())
 
-        self._engine.runtime.run(Lane.STREAMS, job, done)
+        self._engine.runtime.run(WorkerThread.STREAMS, job, done)
         return await result
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:

@@ -42,7 +42,7 @@ AHEAD_MIN = 200
 AHEAD_MAX = 5_000
 
 
-class _Desk:
+class _Dispatcher:
     """What is under way for one group and stream."""
 
     def __init__(self) -> None:
@@ -65,11 +65,11 @@ class Jobs:
         self._engine: Engine
         self._machine: StateMachine
         self._clocks: Clocks
-        self._desks: dict[tuple[str, str], _Desk]
+        self._dispatchers: dict[tuple[str, str], _Dispatcher]
 
     def attach(self, engine: Engine) -> None:
         self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
-        self._desks = {}
+        self._dispatchers = {}
 
     # ---- on any node
 
@@ -125,7 +125,7 @@ class Jobs:
 
     def has_workers(self, group: str) -> bool:
         """Do any ask for records right now?"""
-        return any(of == group for of, _ in self._desks)
+        return any(of == group for of, _ in self._dispatchers)
 
     async def catch_up(self, timeout_s: float) -> None:
         """Know all that the leaders before this one did. Raises what `Reads.barrier` raises."""
@@ -154,14 +154,14 @@ class Jobs:
         says = bool(work.done or work.kept or work.returned or work.begun)
         says = says or self._queue(work) is None
         lost: list[int] = []
-        with self._desk(work) as desk:
+        with self._dispatcher(work) as dispatcher:
             while True:
                 self._writes.check_intake()
                 await self.catch_up(timeout_s)
                 stream = self._reads.find(work.stream)
-                is_free = work.take > 0 and await self._read_ahead(desk, work, stream)
+                is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
                 if is_free or says:
-                    taken = await self._propose(desk, work, timeout_s)
+                    taken = await self._propose(dispatcher, work, timeout_s)
                     lost += taken.lost
                     if taken.jobs or not work.take:
                         return dataclasses.replace(taken, lost=lost)
@@ -204,21 +204,23 @@ class Jobs:
         return receipt
 
     @contextmanager
-    def _desk(self, work: JobsWork) -> Iterator[_Desk]:
+    def _dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
         place = work.group, work.stream
-        desk = self._desks.setdefault(place, _Desk())
-        desk.users += 1
+        dispatcher = self._dispatchers.setdefault(place, _Dispatcher())
+        dispatcher.users += 1
         try:
-            yield desk
+            yield dispatcher
         finally:
-            desk.users -= 1
-            if not desk.users and self._desks.get(place) is desk:
-                del self._desks[place]
+            dispatcher.users -= 1
+            if not dispatcher.users and self._dispatchers.get(place) is dispatcher:
+                del self._dispatchers[place]
 
     def _queue(self, work: JobsWork) -> JobQueue | None:
         return self._machine.groups.jobs.find(work.group, work.stream)
 
-    async def _propose(self, desk: _Desk, work: JobsWork, timeout_s: float) -> TakenJobs:
+    async def _propose(
+        self, dispatcher: _Dispatcher, work: JobsWork, timeout_s: float
+    ) -> TakenJobs:
         command = WorkJobs(
             work.group,
             work.stream,
@@ -231,11 +233,11 @@ class Jobs:
             self._writes.wall_ms(),
             *((list(work.begun), work.is_ahead) if self._has_suspects() else ()),
         )
-        desk.asked += work.take
+        dispatcher.asked += work.take
         try:
             return cast("TakenJobs", await self._writes.call(command, timeout_s))
         finally:
-            desk.asked -= work.take
+            dispatcher.asked -= work.take
 
     def _nothing(self, work: JobsWork, lost: list[int]) -> TakenJobs:
         position = self._machine.groups.find(work.group, work.stream)
@@ -257,21 +259,25 @@ class Jobs:
             left_s = min(left_s, max(0, free_at - self._now()) / 1000 + TICK_S)
         await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
 
-    async def _read_ahead(self, desk: _Desk, work: JobsWork, stream: Stream) -> bool:
+    async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
         """Offer what comes next, if there is not enough already. False: there is nothing."""
-        async with desk.lock:
+        async with dispatcher.lock:
             while True:
                 queue = self._queue(work)
-                free = desk.offered - desk.asked + (queue.free_count if queue is not None else 0)
-                start = max(desk.offered_to, self._start(work, stream))
+                free = (
+                    dispatcher.offered
+                    - dispatcher.asked
+                    + (queue.free_count if queue is not None else 0)
+                )
+                start = max(dispatcher.offered_to, self._start(work, stream))
                 room = AHEAD_MAX
                 if queue is not None:
                     level = self._machine.feature_level
-                    room = self._machine.groups.jobs.room(queue, level) - desk.offered
+                    room = self._machine.groups.jobs.room(queue, level) - dispatcher.offered
                 if free >= work.take or start >= stream.next_offset or room <= 0:
-                    return free > 0 or (not desk.asked and self._is_due(queue))
+                    return free > 0 or (not dispatcher.asked and self._is_due(queue))
                 count = min(max(work.take - free, AHEAD_MIN), room, AHEAD_MAX)
-                await self._offer(desk, work, stream, start, count)
+                await self._offer(dispatcher, work, stream, start, count)
 
     def _is_due(self, queue: JobQueue | None) -> bool:
         """Will apply find one that is free by now? Its clock is behind by a tick at most."""
@@ -286,7 +292,7 @@ class Jobs:
         return max(read_to or 0, stream.log_start_offset)
 
     async def _offer(
-        self, desk: _Desk, work: JobsWork, stream: Stream, start: int, count: int
+        self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
     ) -> None:
         """Read on from `start`, and have what is found applied before what is proposed next."""
         try:
@@ -299,9 +305,9 @@ class Jobs:
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )
-        self._writes.submit(command, 16 * len(records), partial(_offered, desk, command))
-        desk.offered += len(records)
-        desk.offered_to = end
+        self._writes.submit(command, 16 * len(records), partial(_offered, dispatcher, command))
+        dispatcher.offered += len(records)
+        dispatcher.offered_to = end
 
     def _look_into(
         self, batches: Sequence[Batch], start: int, count: int
@@ -341,7 +347,7 @@ def key_digest(key: bytes | None) -> int:
     return 0 if key is None else xxh3_64_intdigest(key) >> 1 or 1
 
 
-def _offered(desk: _Desk, offer: OfferJobs, outcome: Any) -> None:
-    desk.offered -= len(offer.records)
-    if not isinstance(outcome, int) or outcome < offer.end or offer.end == desk.offered_to:
-        desk.offered_to = 0  # the next one begins where the group has come to
+def _offered(dispatcher: _Dispatcher, offer: OfferJobs, outcome: Any) -> None:
+    dispatcher.offered -= len(offer.records)
+    if not isinstance(outcome, int) or outcome < offer.end or offer.end == dispatcher.offered_to:
+        dispatcher.offered_to = 0  # the next one begins where the group has come to

@@ -82,8 +82,8 @@ class Members:
         Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
         them can be reached, or any node has data; OutcomeUnknown (it goes on by itself).
         """
-        members, gathering = self._core.members, self._core.gathering
-        if not members.may_found:
+        members, bootstrap = self._core.members, self._core.bootstrap
+        if not members.may_bootstrap:
             raise MembershipConflict("this node has data, or is to join a cluster: it founds none")
         listed = [member.id for member in members.newest.members]
         for node in lost:
@@ -91,14 +91,14 @@ class Members:
                 raise UnknownMember(f"{node} is not one of the nodes listed", node=node)
             if self._core.is_connected(node):
                 raise MembershipConflict(f"{node} can be reached: it is not lost", node=node)
-        for node in gathering.keepers():
+        for node in bootstrap.keepers():
             detail = f"{node} has data, or is to join a cluster: found none beside it"
             raise MembershipConflict(detail, node=node)
         if 2 * len(set(lost)) >= len(listed):
             raise MembershipConflict(
                 "it takes a majority of the nodes listed: list only those that are there"
             )
-        gathering.go_without(frozenset(lost))
+        bootstrap.go_without(frozenset(lost))
         leader = await self._status.wait_leader(timeout_s)
         if leader is None:
             raise OutcomeUnknown("not founded in time; it goes on by itself")

@@ -146,9 +146,9 @@ class Status:
         return min((segment.first_at for segment in found if segment is not None), default=None)
 
     @property
-    def is_founding(self) -> bool:
+    def is_bootstrapping(self) -> bool:
         """Is this node's disk empty, and does it wait for others to found a cluster with?"""
-        return self._core.members.may_found
+        return self._core.members.may_bootstrap
 
     def waits_for(self) -> dict[str, str]:
         """While nobody leads: the nodes that are missing, and what is wrong with each."""
@@ -160,7 +160,7 @@ class Status:
             for voter in self._core.members.newest.voters().keys() - {self._config.id}
             if not reports.is_heard(voter)
         }
-        awaited = silent | self._core.gathering.awaited()
+        awaited = silent | self._core.bootstrap.awaited()
         return {
             node: f"refuses this node: {refused_by[node]}" if node in refused_by else reason
             for node, reason in awaited.items()
@@ -175,7 +175,7 @@ class Status:
         return Vitals(
             engine.measures,
             engine.recovered.wal.pending_bytes,
-            engine.coalescer.held_bytes,
+            engine.batcher.held_bytes,
             capacity.free_bytes,
             capacity.is_short(),
             capacity.is_full(),
@@ -184,7 +184,7 @@ class Status:
             sum(stream.next_offset for stream in streams),
             sum(stream.segments.size_bytes for stream in streams),
             background.repairs.count,
-            background.repairs.unmended_count,
+            background.repairs.unrepaired_count,
             machine.recent.size_bytes,
             machine.recent.hits,
             machine.recent.misses,
@@ -196,7 +196,7 @@ class Status:
         )
 
     def damaged(self, count_max: int) -> list[DamagedPlace]:
-        """The first of the places that are being mended."""
+        """The first of the places that are being repaired."""
         return self._engine.background.repairs.places(count_max)
 
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:

@@ -10,7 +10,7 @@ from typing import Any, cast
 from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
 from ..config import Limits
-from ..engine.coalescer import Pending, Settle
+from ..engine.batcher import Pending, Settle
 from ..engine.engine import Engine
 from ..engine.guards import Guard, Placed, UnlessRepeat, Verdict
 from ..errors import (
@@ -300,7 +300,7 @@ class Writes:
     def _excess_of(self, command: Command) -> Refused | None:
         """Why its records are too much for the disks, or for their stream as it is now."""
         engine = self._engine
-        if engine.coalescer.held_bytes > engine.background.room_bytes:
+        if engine.batcher.held_bytes > engine.background.room_bytes:
             return DiskFull(
                 "too little room on the disks of a majority",
                 free_bytes=engine.background.capacity.free_bytes,
@@ -315,7 +315,7 @@ class Writes:
         if not core.is_leader:
             leader = core.leader_id()
             raise NotLeader(leader) if leader is not None else NoLeader("nobody leads right now")
-        waiting_bytes = self._engine.coalescer.held_bytes
+        waiting_bytes = self._engine.batcher.held_bytes
         if waiting_bytes > self._waiting_bytes_max:
             raise Throttled("too many appends wait for their majority", waiting_bytes=waiting_bytes)
 

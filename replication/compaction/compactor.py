@@ -5,7 +5,7 @@
     all      machine.compactions → RunWork: make the same of the same → compare → swap
 
 The leader has its segment already and only puts it in its place. All steps are short jobs on the
-streams lane, no faster than the settings allow, so that neither reads nor appends wait for them.
+streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
 
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
@@ -27,7 +27,7 @@ from ..peers.fetcher import PIECE_BYTES, Fetcher, Steps
 from ..raft.messages import RepairData, RepairRead
 from ..repair.repairs import Repairs
 from ..runtime import clock
-from ..runtime.runtime import Lane
+from ..runtime.runtime import WorkerThread
 from ..state.commands import CompactedRun, CompactStream
 from ..state.segment_table import SegmentRow
 from .fetched_segment import FetchedSegment
@@ -100,7 +100,7 @@ class Compactor:
 
     def _run(self, job: Callable[[], Any], done: Callable[[Future[Any]], None]) -> None:
         self._is_busy = True
-        self._jobs.run(Lane.STREAMS, job, done)
+        self._jobs.run(WorkerThread.STREAMS, job, done)
 
     def _spend(self, size: int) -> None:
         self._is_busy = False
@@ -179,11 +179,11 @@ class Compactor:
         self._machine.compacted(stream_id, done)
         self._wake()
 
-    def _repaired(self, run: CompactedRun, is_mended: bool) -> None:
+    def _repaired(self, run: CompactedRun, is_repaired: bool) -> None:
         """What was to be compacted is readable again; or nobody has it any more, because the others
         have compacted it.
         """
-        if not is_mended and self._is_first(run) and not self._is_busy:
+        if not is_repaired and self._is_first(run) and not self._is_busy:
             self._begin_fetch(run)
 
     def _begin_fetch(self, run: CompactedRun) -> None:
@@ -213,13 +213,13 @@ class Compactor:
                     ),
                 )
                 return
-            self._jobs.run(Lane.STREAMS, segment.abandon)
+            self._jobs.run(WorkerThread.STREAMS, segment.abandon)
         self._pause_until(clock.now() + AGAIN_S)
 
     def _forget_work(self) -> None:
         work, self._work = self._work, None
         if work is not None:
-            self._jobs.run(Lane.STREAMS, work.abandon)
+            self._jobs.run(WorkerThread.STREAMS, work.abandon)
 
     # ---- what the leader proposes
 
@@ -267,7 +267,7 @@ class Compactor:
     def _agree(self, work: PassWork, run: CompactedRun | None, cleaned_until: int) -> None:
         plan = work.plan
         command = CompactStream(plan.name, plan.stream_id, run, cleaned_until, self._log_ms())
-        size = len(run.mask) if run is not None else 0
+        size = len(run.bitmap) if run is not None else 0
         self._propose(command, size, partial(self._agreed, work, run))
 
     def _agreed(self, work: PassWork, run: CompactedRun | None, outcome: object) -> None:
@@ -280,7 +280,7 @@ class Compactor:
     def _end_pass(self) -> None:
         work, self._pass, self._proposed = self._pass, None, None
         if work is not None:
-            self._jobs.run(Lane.STREAMS, work.abandon)
+            self._jobs.run(WorkerThread.STREAMS, work.abandon)
 
 
 def _ignore(outcome: object) -> None:

@@ -15,7 +15,7 @@ from .merging import Outcome, is_done
 
 
 class FetchedSegment:
-    """Is put together from copies of its batches. Blocks: runs on the streams lane."""
+    """Is put together from copies of its batches. Blocks: runs on the streams thread."""
 
     def __init__(self, files: StreamFiles, stream_id: int, row: SegmentRow) -> None:
         self.due_offset = row.base_offset

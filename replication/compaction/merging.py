@@ -1,6 +1,6 @@
 """Merges old segments into compacted ones: `PassWork` on the leader, `RunWork` on every node.
 
-Everything here blocks and runs on the streams lane, a short step at a time.
+Everything here blocks and runs on the streams thread, a short step at a time.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from collections.abc import Callable
 from enum import Enum
 from typing import NamedTuple, TypeVar
 
-from ...storage.compaction.mask import MaskReader, WrongMask, pack_mask, unpack_mask
+from ...storage.compaction.bitmap import BitmapReader, WrongBitmap, pack_bitmap, unpack_bitmap
 from ...storage.compaction.merge import Made, Merge, Run, swap
 from ...storage.compaction.planner import PlannedMerge, Planner
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
@@ -32,7 +32,7 @@ class Outcome(Enum):
 
 
 def or_damage(step: Callable[[], T]) -> T | DamagedBatch:
-    """Take a step, and return damage that it meets: that is to be mended."""
+    """Take a step, and return damage that it meets: that is to be repaired."""
     try:
         return step()
     except DamagedBatch as damage:
@@ -63,10 +63,10 @@ class RunWork:
         self.run = run
         self._files = files
         self._merge = made
-        self._mask: MaskReader | None = None
+        self._bitmap: BitmapReader | None = None
 
     def step(self) -> tuple[int, Outcome]:
-        """Go on; the bytes read. Raises DamagedBatch: begin anew once it is mended."""
+        """Go on; the bytes read. Raises DamagedBatch: begin anew once it is repaired."""
         log = self._files.log(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
@@ -78,16 +78,16 @@ class RunWork:
             if self.run.inputs[-1] not in names:
                 return 0, Outcome.WAITS
             try:
-                self._mask = MaskReader(unpack_mask(self.run.mask))
+                self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
             except ValueError:
                 return 0, Outcome.DIFFERS
             self._merge = Merge(log, run_of(self.run))
         size = 0
         if self._merge.made is None:
-            assert self._mask is not None
+            assert self._bitmap is not None
             try:
-                size = self._merge.step(STEP_BYTES, self._mask)
-            except WrongMask:
+                size = self._merge.step(STEP_BYTES, self._bitmap)
+            except WrongBitmap:
                 return 0, Outcome.DIFFERS
             if self._merge.made is None:
                 return size, Outcome.GOES_ON
@@ -145,7 +145,7 @@ class PassWork:
         self._planner: Planner | None = None
         self._is_scanned = False
         self._planned: PlannedMerge | None = None
-        self._mask: MaskReader | None = None
+        self._bitmap: BitmapReader | None = None
         self._merge: Merge | None = None
 
     def step(self) -> Step | None:
@@ -184,23 +184,23 @@ class PassWork:
             return Step(0, below=self._planner.below)
         size, planned = judged
         if planned is not None:
-            self._planned, self._mask = planned, MaskReader(planned.mask)
+            self._planned, self._bitmap = planned, BitmapReader(planned.bitmap)
             self._merge = Merge(log, planned.run)
         return Step(size)
 
     def _make(self) -> Step:
         assert self._merge is not None
         assert self._planned is not None
-        assert self._mask is not None
-        size = self._merge.step(STEP_BYTES, self._mask)
+        assert self._bitmap is not None
+        size = self._merge.step(STEP_BYTES, self._bitmap)
         made, planned = self._merge.made, self._planned
         if made is None:
             return Step(size)
         names = [each.name for each in planned.segments]
-        mask = pack_mask(planned.mask)
+        bitmap = pack_bitmap(planned.bitmap)
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
-        return Step(size, CompactedRun(names, end_offset, mask, *made, first_offset))
+        return Step(size, CompactedRun(names, end_offset, bitmap, *made, first_offset))
 
     def hand_over(self) -> Merge | None:
         """Give away what was made, to be put in its place."""

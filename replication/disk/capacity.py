@@ -13,7 +13,7 @@ from functools import partial
 
 from ...storage.filesystem import FileSystem
 from ..runtime import clock
-from ..runtime.runtime import Jobs, Lane
+from ..runtime.runtime import Jobs, WorkerThread
 from .forecast import Forecast
 
 LOOK_S = 1.0
@@ -43,7 +43,7 @@ class Capacity:
         if not self._looking and clock.now() >= self._look_at:
             self._looking = True
             spent = self._spent_bytes
-            self._jobs.run(Lane.STREAMS, self._look, partial(self._seen, spent))
+            self._jobs.run(WorkerThread.STREAMS, self._look, partial(self._seen, spent))
 
     def _look(self) -> tuple[int, int]:
         return self._files.free_bytes(self._path), self._files.disk_bytes(self._path)

@@ -1,8 +1,8 @@
 """Writes what was applied into the streams' files, takes checkpoints, and gives up the log that
 they cover.
 
-The jobs of the streams lane run in order: what is written before a checkpoint's job is exactly what
-was applied when it was asked for.
+The jobs of the streams thread run in order: what is written before a checkpoint's job is exactly
+what was applied when it was asked for.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from functools import partial
 
 from ...storage.folder import checkpoint
 from ..runtime import clock, memory
-from ..runtime.runtime import Lane
+from ..runtime.runtime import WorkerThread
 from ..state.file_work import Unwritten
 from ..state.sections import Snapshot
 from ..state.stream import Stream
@@ -70,14 +70,14 @@ class Persistence:
         self._age_log()
         if not self._is_repaired and is_synced and self._is_counted_on():
             self._is_repaired = True
-            self._jobs.run(Lane.STREAMS, self._folder.end_repair)
+            self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
         self._maybe_checkpoint()
 
     def _keep_cluster_id(self) -> None:
         cluster_id = self._machine.cluster_id
         if cluster_id is not None and not self._is_cluster_id_kept:
             self._is_cluster_id_kept = True
-            self._jobs.run(Lane.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
+            self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
 
     def _is_counted_on(self) -> bool:
         """Does the list of members count on this folder, in the role that it is to have? Then
@@ -85,7 +85,7 @@ class Persistence:
         """
         members, folder = self._machine.members, self._folder
         member = members.get(folder.node_id) if members is not None else None
-        if member is None or member.incarnation != folder.incarnation:
+        if member is None or member.disk_id != folder.disk_id:
             return False
         return not member.becomes_voter
 
@@ -108,7 +108,7 @@ class Persistence:
         taken = self._machine.take_unwritten()
         compacting = {stream_id for stream_id, _ in self._machine.compactions}
         job = partial(self._write, created, taken, compacting)
-        self._jobs.run(Lane.STREAMS, job, partial(self._written, taken))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._written, taken))
 
     def _write(
         self, created: list[Stream], taken: dict[int, Unwritten], compacting: set[int]
@@ -153,7 +153,7 @@ class Persistence:
         snapshot = Snapshot(self._machine)
         deleted, self._machine.deleted = self._machine.deleted, []
         job = partial(self._save, snapshot, deleted)
-        self._jobs.run(Lane.STREAMS, job, partial(self._saved, snapshot, deleted, then))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
     def _save(self, snapshot: Snapshot, deleted: list[int]) -> bool:
         """Returns False if the disk has no room for a checkpoint: the last one stays in force."""
@@ -232,4 +232,4 @@ class Persistence:
         old = min(self._old_index, covered)
         if max(low, old) > journal.base_index:
             give_up = journal.wal.drop_before(max(low, old) + 1, reuses=old <= journal.base_index)
-            self._jobs.run(Lane.STREAMS, give_up)
+            self._jobs.run(WorkerThread.STREAMS, give_up)

@@ -1,5 +1,5 @@
-"""The streams' logs on disk. Everything here blocks and runs on the streams lane, one job after the
-other.
+"""The streams' logs on disk. Everything here blocks and runs on the streams thread, one job after
+the other.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class StreamFiles:
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
         """Open what the checkpoint vouches for; folders it does not know are leftovers and go,
         unless `keeps_others`: a snapshot is being fetched into them. A file that lacks what the
-        checkpoint says is opened all the same, to be mended.
+        checkpoint says is opened all the same, to be repaired.
         """
         known = {self._folder.stream_folder(stream_id) for stream_id in logs}
         for name in self._files.listdir(self._folder.streams_folder):
@@ -131,7 +131,7 @@ class StreamFiles:
             return None
         return self._logs[stream_id].generation_at(offset)
 
-    def mend(self, stream_id: int, offset: int, data: bytes) -> tuple[VerifyCursor, int]:
+    def repair(self, stream_id: int, offset: int, data: bytes) -> tuple[VerifyCursor, int]:
         """Put another node's copy in the place of damaged batches; where to verify on, and the
         bytes written. Raises as Log.mend does.
         """

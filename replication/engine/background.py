@@ -198,10 +198,10 @@ class Background:
             self._give_way("the disk is short, gives way")
 
     def _give_way(self, why: str) -> None:
-        heir = self._core.successor()
-        if heir is not None:
-            logger.warning(why, extra={"to": heir})
-            self._core.hand_over(heir)
+        successor = self._core.successor()
+        if successor is not None:
+            logger.warning(why, extra={"to": successor})
+            self._core.hand_over(successor)
 
 
 def _ignore(outcome: object) -> None:

@@ -46,8 +46,8 @@ from ..runtime import clock
 from ..runtime.runtime import Jobs, Runtime
 from ..state.commands import Command, InitCluster, RaiseLevel, Tick
 from .background import Background
+from .batcher import Batcher, Pending, Settle
 from .clocks import Clocks
-from .coalescer import Coalescer, Pending, Settle
 from .log_writer import LogWriter
 from .recovery import Recovered
 
@@ -91,7 +91,7 @@ class Engine:
         self.recovered = recovered
         self.machine = recovered.machine
         self.measures = measures
-        self.coalescer = Coalescer(limits.entry_bytes)
+        self.batcher = Batcher(limits.entry_bytes)
         self.clocks = Clocks(
             own_ms=runtime.wall_ms,
             offset_max_ms=int(limits.clock_offset_max_s * 1000),
@@ -158,7 +158,7 @@ class Engine:
 
     def submit(self, pending: Pending) -> None:
         """Queue a command; the caller checked the bounds."""
-        self.coalescer.add(pending)
+        self.batcher.add(pending)
         self.pump()
 
     def receive(self, peer: str, message: Message) -> None:
@@ -175,8 +175,8 @@ class Engine:
 
     def introduced(self, peer: str, hello: Hello) -> None:
         self._levels[peer], self._heard_at = hello.level, self.core.sent
-        self.core.gathering.introduced(hello)
-        self._guard(self.core.introduced, peer, hello.incarnation)
+        self.core.bootstrap.introduced(hello)
+        self._guard(self.core.introduced, peer, hello.disk_id)
         self._guard(self.background.reports.introduced, peer, hello)
 
     def connected(self, peer: str) -> None:
@@ -264,8 +264,8 @@ class Engine:
             self._barrier.poll()
         core.tick()
         now = clock.now()
-        if now >= writer.vouch_at and not writer.is_flushing:
-            writer.vouch()
+        if now >= writer.mark_durable_at and not writer.is_flushing:
+            writer.mark_durable()
         if writer.flush() and self._is_turn_due():
             self.pump()
         if core.journal.wanted:
@@ -289,7 +289,7 @@ class Engine:
             members.feature_level = self.machine.feature_level
             self._host.on_applied()
             self.machine.changed.clear()
-            if self.coalescer.bytes:
+            if self.batcher.bytes:
                 self.pump()  # somebody may have waited for just that
 
     def _flushed(self) -> bool:
@@ -299,7 +299,7 @@ class Engine:
 
     def _is_turn_due(self) -> bool:
         """Behind a flush: False if nothing waited for it but what the gate held."""
-        return self.coalescer.bytes > 0 or self._wal.has_changes or self.core.has_work()
+        return self.batcher.bytes > 0 or self._wal.has_changes or self.core.has_work()
 
     def _log_is_damaged(self, start: int) -> None:
         """It cannot be read from entry `start` on."""
@@ -313,7 +313,7 @@ class Engine:
 
     def _next_wake(self) -> float:
         wake = min(self.core.next_wake(), self.background.persistence.write_at)
-        return wake if self._log_writer.is_flushing else min(wake, self._log_writer.vouch_at)
+        return wake if self._log_writer.is_flushing else min(wake, self._log_writer.mark_durable_at)
 
     def _arm(self) -> None:
         """Have a turn when one is due, if no timer is set for before that."""
@@ -335,18 +335,18 @@ class Engine:
 
     def _propose(self) -> None:
         if not self.core.is_leader:
-            if self.coalescer.bytes:
-                self.coalescer.refuse_all()
+            if self.batcher.bytes:
+                self.batcher.refuse_all()
             return
         if self.core.is_handing_over:
-            self.coalescer.refuse_all(NoLeader("leadership is being handed over"))
+            self.batcher.refuse_all(NoLeader("leadership is being handed over"))
             return
         if self.machine.cluster_id is None or self.machine.feature_level < self.level:
             self._settle_cluster()
-        while self.coalescer.bytes and (not self._log_writer.is_flushing or self.coalescer.full):
+        while self.batcher.bytes and (not self._log_writer.is_flushing or self.batcher.full):
             if clock.now() >= self._tick_at:
                 self._tick()
-            taken = self.coalescer.take()
+            taken = self.batcher.take()
             if taken is None:
                 return
             payload, entry = taken
@@ -357,7 +357,7 @@ class Engine:
         self._tick_at = clock.now() + TICK_S
         if self.machine.feature_level >= 2:
             tick = Pending(Tick(self.clocks.log_ms()), 0, lambda outcome: None)
-            self.coalescer.add(tick, first=True)
+            self.batcher.add(tick, first=True)
 
     def _settle_cluster(self) -> None:
         """The leader gives a new cluster its id, and raises the feature level once all members know
@@ -375,7 +375,7 @@ class Engine:
         self._own_commands = len(commands)
         for command in reversed(commands):
             # What clients ask for comes behind: the first stream's id tells the cluster, too.
-            self.coalescer.add(Pending(command, 0, self._settled), first=True)
+            self.batcher.add(Pending(command, 0, self._settled), first=True)
 
     def _settled(self, outcome: Any) -> None:
         self._own_commands -= 1
@@ -394,5 +394,5 @@ class Engine:
 
     def _propose_later(self, command: Command, size: int, settle: Settle) -> None:
         """A command of this node's own."""
-        self.coalescer.add(Pending(command, size, settle))
+        self.batcher.add(Pending(command, size, settle))
         self.pump()

@@ -26,7 +26,7 @@ from ...storage.folder.data_folder import NODE_NAME
 from ...storage.inspection.stopped_folder import StoppedFolder
 from ..config import Address, ReplicaConfig
 from ..inspection.survey import StreamExtent, extents, replay
-from ..raft.members import Config, refounded
+from ..raft.members import Config, bootstrapped_anew
 from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
 from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
@@ -150,7 +150,7 @@ def _found(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery)
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
     before = machine.members or Config(())
-    machine.settle(index, refounded(before, cluster, folder.node_id, folder.incarnation))
+    machine.settle(index, bootstrapped_anew(before, cluster, folder.node_id, folder.disk_id))
     machine.cluster_id = done.new_cluster_id
     # Clients go on with numbers that the old cluster gave them: nobody else may get the same.
     machine.producers.next_id += GIVEN_SINCE

@@ -18,13 +18,13 @@ from ...storage.wal.wal import Entry, Flush
 from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
 from ..runtime import clock
-from ..runtime.runtime import Lane, Runtime
+from ..runtime.runtime import Runtime, WorkerThread
 
 logger = logging.getLogger(__name__)
 
 SMALL_BYTES = 4 << 10
 """The loop waits for a flush of up to this many bytes, on a quick disk."""
-VOUCH_S = 0.05
+MARK_DURABLE_S = 0.05
 """When nothing was written for so long, a last frame says that all before it is durable."""
 HANG_S = 2.0
 LOAD_BYTES = 1 << 20
@@ -47,8 +47,8 @@ class LogWriter:
         `on_damaged`: the log cannot be read from this entry on.
         """
         self.is_flushing = False
-        self.vouch_at = float("inf")
-        """When to `vouch`, if nothing is written before."""
+        self.mark_durable_at = float("inf")
+        """When to call `mark_durable`, if nothing is written before."""
         self._runtime = runtime
         self._jobs = context.jobs
         self._guard = guard
@@ -64,7 +64,7 @@ class LogWriter:
         """The last flush."""
         self._write_s = 1.0
         """What a write and its fdatasync took lately."""
-        self._vouched_lsn = 0
+        self._marked_lsn = 0
         self._loading: set[int] = set()
 
     def is_quick(self, size: int) -> bool:
@@ -90,9 +90,9 @@ class LogWriter:
         self._began_at = clock.now()
         ended_later = partial(self._guard, self._ended_later, flush)
         if not self.is_quick(flush.size_bytes):
-            self._runtime.run(Lane.WAL, flush.run, ended_later)
+            self._runtime.run(WorkerThread.WAL, flush.run, ended_later)
             return False
-        done = self._runtime.run_quickly(Lane.WAL, flush.run, ended_later)
+        done = self._runtime.run_quickly(WorkerThread.WAL, flush.run, ended_later)
         if done is None:
             return False
         self._ended(flush, done)
@@ -107,19 +107,19 @@ class LogWriter:
         self.is_flushing = False
         done.result()
         self._write_s += (flush.write_s - self._write_s) / 8
-        if flush.lsn > self._vouched_lsn:
-            self.vouch_at = clock.now() + VOUCH_S
+        if flush.lsn > self._marked_lsn:
+            self.mark_durable_at = clock.now() + MARK_DURABLE_S
         self._wal.end_flush(flush)
         self._measures.flushes.add(flush.write_s)
         self._measures.flushed_bytes += flush.size_bytes
         self._core.on_durable()
         self._gate.release()
 
-    def vouch(self) -> None:
+    def mark_durable(self) -> None:
         """Write a frame which says that all before it is durable: see `Wal.vouch`."""
-        self.vouch_at = float("inf")
+        self.mark_durable_at = float("inf")
         self._wal.vouch()
-        self._vouched_lsn = self._wal.lsn
+        self._marked_lsn = self._wal.lsn
 
     def load(self) -> None:
         """Fetch entries that are no longer in memory, for a follower that lags or for apply after a
@@ -132,7 +132,7 @@ class LogWriter:
             self._loading.add(start)
             job = self._wal.load(start, LOAD_BYTES)
             generation = self._journal.generation
-            self._jobs.run(Lane.STREAMS, job, partial(self._loaded, start, generation))
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._loaded, start, generation))
 
     def _loaded(self, start: int, generation: int, done: Future[list[Entry]]) -> None:
         self._loading.discard(start)

@@ -49,7 +49,7 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
     Entries after the checkpoint are applied again once a leader says that they are committed.
 
     What cannot be read is set aside if there are others to fetch it from: the node comes back as
-    one with an empty disk would, by another incarnation, and does not vote on what it lost.
+    one with an empty disk would, by another disk_id, and does not vote on what it lost.
     """
     try:
         return open_folder(config, files)
@@ -107,7 +107,7 @@ def _recover(
     )
     index_files = IndexFiles(
         config.index_folder or f"{config.data}/indexes",
-        folder.incarnation,
+        folder.disk_id,
         durable=config.index_folder is None,
     )
     return Recovered(folder, machine, streams, wal, members, index_files)
@@ -131,9 +131,9 @@ def _cluster_named(payload: bytes) -> str | None:
 def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, wal: Wal) -> Members:
     """The lists of members in the checkpoint and in the log behind it, committed or not."""
     addresses = {config.id: config.address, **config.peers}
-    founders = Config.of(Member(node, *address) for node, address in addresses.items())
+    initial_members = Config.of(Member(node, *address) for node, address in addresses.items())
     joins = config.joins or folder.is_repairing
-    members = Members(config.id, folder.incarnation, founders, joins=joins)
+    members = Members(config.id, folder.disk_id, initial_members, joins=joins)
     members.feature_level = machine.feature_level
     if machine.members is not None:
         members.add(machine.members_index, machine.members)
@@ -147,7 +147,7 @@ def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, w
             elif members.cluster_id is None and entry.payload[:1] == COMMAND:
                 members.cluster_id = _cluster_named(entry.payload)
         at = entries[-1].index + 1
-    if members.founders_differ():
+    if members.initial_members_differ():
         logger.warning(
             "the settings name other members than the log: the log rules",
             extra={"members": [member.id for member in members.newest.members]},

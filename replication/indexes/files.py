@@ -29,31 +29,31 @@ KEY: Final = "key"
 _STREAM_NAME: Final = re.compile(r"[0-9]{10}", re.ASCII)
 _FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})\.bloom", re.ASCII)
 
-Place: TypeAlias = tuple[int, int | str]
+IndexRef: TypeAlias = tuple[int, int | str]
 """Stream id, and index id or KEY."""
 
 
 class IndexFiles:
-    def __init__(self, root: str, incarnation: str, *, durable: bool = True) -> None:
-        """`incarnation`: of the data folder; what was built from another one's data is not used."""
+    def __init__(self, root: str, disk_id: str, *, durable: bool = True) -> None:
+        """`disk_id`: of the data folder; what was built from another one's data is not used."""
         self._root = root
-        self._incarnation = incarnation
+        self._disk_id = disk_id
         self._durable = durable
-        self._trees: dict[Place, ValueIndex] = {}
-        self._loaded: OrderedDict[tuple[Place, int], SegmentFilter] = OrderedDict()
+        self._trees: dict[IndexRef, ValueIndex] = {}
+        self._loaded: OrderedDict[tuple[IndexRef, int], SegmentFilter] = OrderedDict()
         self._loaded_bytes = 0
 
-    def _folder(self, place: Place) -> str:
+    def _folder(self, place: IndexRef) -> str:
         stream_id, what = place
         name = f"{what:010d}" if isinstance(what, int) else what
         return f"{self._root}/{stream_id:010d}/{name}"
 
-    def _identity(self, place: Place) -> bytes:
-        return f"{self._incarnation} {place[0]} {place[1]}".encode()
+    def _identity(self, place: IndexRef) -> bytes:
+        return f"{self._disk_id} {place[0]} {place[1]}".encode()
 
-    # ---- on the index lane
+    # ---- on the index thread
 
-    def clean(self, kept: Iterable[Place]) -> list[int]:
+    def clean(self, kept: Iterable[IndexRef]) -> list[int]:
         """Remove all folders but those of `kept` and key filters of their streams' ids; return the
         ids of the streams that have key filters.
         """
@@ -72,7 +72,7 @@ class IndexFiles:
                 shutil.rmtree(stream, ignore_errors=True)
         return keyed
 
-    def open_tree(self, place: Place, is_far: Callable[[int], bool]) -> ValueIndex:
+    def open_tree(self, place: IndexRef, is_far: Callable[[int], bool]) -> ValueIndex:
         """`is_far`: is so much missing behind this offset that it is to be filled without syncs?
         Raises NoRoom, OSError.
         """
@@ -84,7 +84,7 @@ class IndexFiles:
         self._trees[place] = tree
         return tree
 
-    def remove(self, place: Place) -> None:
+    def remove(self, place: IndexRef) -> None:
         tree = self._trees.pop(place, None)
         if tree is not None:
             tree.close()
@@ -93,26 +93,26 @@ class IndexFiles:
         with contextlib.suppress(OSError):  # the stream has other indexes
             os.rmdir(os.path.dirname(folder))
 
-    def kept_filters(self, place: Place) -> dict[int, int]:
+    def kept_filters(self, place: IndexRef) -> dict[int, int]:
         """End offsets of the segments that have a filter, by base offset."""
         make_folders(self._folder(place))
         found = map(_FILTER_NAME.fullmatch, _listed(self._folder(place)))
         return {int(match[1]): int(match[2]) for match in found if match}
 
-    def keep_filter(self, place: Place, built: SegmentFilter) -> None:
+    def keep_filter(self, place: IndexRef, built: SegmentFilter) -> None:
         path = self._filter_path(place, built.base_offset, built.end_offset)
         built.save(path, self._identity(place))
 
-    def remove_filter(self, place: Place, base_offset: int, end_offset: int) -> None:
+    def remove_filter(self, place: IndexRef, base_offset: int, end_offset: int) -> None:
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._filter_path(place, base_offset, end_offset))
 
-    def _filter_path(self, place: Place, base_offset: int, end_offset: int) -> str:
+    def _filter_path(self, place: IndexRef, base_offset: int, end_offset: int) -> str:
         return f"{self._folder(place)}/{base_offset:020d}-{end_offset:020d}.bloom"
 
-    # ---- on the streams lane
+    # ---- on the streams thread
 
-    def filter_of(self, place: Place, base_offset: int, end_offset: int) -> SegmentFilter | None:
+    def filter_of(self, place: IndexRef, base_offset: int, end_offset: int) -> SegmentFilter | None:
         """The filter of a segment; None if its file is not what was written."""
         at = (place, base_offset)
         found = self._loaded.get(at)
@@ -131,7 +131,7 @@ class IndexFiles:
         return found
 
     def close(self) -> None:
-        """Once no lane runs any more."""
+        """Once no thread runs any more."""
         for tree in self._trees.values():
             tree.close()
         self._trees.clear()

@@ -9,14 +9,14 @@ from ...storage.indexes.segment_filter import SegmentFilter
 from ...storage.indexes.values import encode
 from ..runtime import clock
 from ..state.stream import Stream
-from .files import IndexFiles, Place
+from .files import IndexFiles, IndexRef
 from .tree_content import Do, Plan, Read, find_source, records_of
 
 
 class FilterContent:
     """A filter for each sealed segment: a bloom index, or what reads with `key=` use."""
 
-    def __init__(self, files: IndexFiles, stream: Stream, place: Place, on: str) -> None:
+    def __init__(self, files: IndexFiles, stream: Stream, place: IndexRef, on: str) -> None:
         self.stream = stream
         self.place = place
         self.source = find_source(on)

@@ -1,6 +1,6 @@
-"""Builds this node's indexes behind what is applied: one step at a time, on a lane of its own.
+"""Builds this node's indexes behind what is applied: one step at a time, on a thread of its own.
 
-    loop    plan ──> Recent, or a job on the streams lane: a piece of the log
+    loop    plan ──> Recent, or a job on the streams thread: a piece of the log
     index   digest: decode, take values        … or a transaction of what was taken, or a filter
     loop    digested, and the next plan
 
@@ -24,11 +24,11 @@ from ..disk.stream_files import StreamFiles
 from ..measures import Measures
 from ..repair.scrub import Damages
 from ..runtime import clock
-from ..runtime.runtime import Jobs, Lane
+from ..runtime.runtime import Jobs, WorkerThread
 from ..state.index_definitions import BLOOM, IndexDefinition, IndexInfo
 from ..state.machine import StateMachine
 from ..state.stream import Stream
-from .files import KEY, IndexFiles, Place
+from .files import KEY, IndexFiles, IndexRef
 from .filter_content import FilterContent
 from .tree_content import Content, Read, TreeContent
 
@@ -67,13 +67,13 @@ class Indexer:
         self._measures = measures
         self._damages = damages
         self._is_short = is_short
-        self._contents: dict[Place, TreeContent | FilterContent] = {}
+        self._contents: dict[IndexRef, TreeContent | FilterContent] = {}
         self._order: deque[Content] = deque()
         self._seen = -1
         self._is_busy = False
         self._look_at = 0.0
         self._flushed_bytes = 0
-        self._complained: set[Place] = set()
+        self._complained: set[IndexRef] = set()
 
     # ---- what is asked about them, on the loop
 
@@ -87,7 +87,7 @@ class Indexer:
 
     def key_filters(self, stream: Stream) -> FilterContent:
         """Those of a stream whose records somebody reads by key: from now on it has some."""
-        place: Place = (stream.id, KEY)
+        place: IndexRef = (stream.id, KEY)
         found = self.filters(stream, KEY)
         if found is None or found.stream is not stream:
             found = FilterContent(self.files, stream, place, "key")
@@ -142,7 +142,7 @@ class Indexer:
     def _reconcile(self) -> None:
         """Begin with indexes that are new, and give up those that are gone."""
         is_first, self._seen = self._seen < 0, self._machine.index_changes
-        wanted: dict[Place, tuple[Stream, str]] = {
+        wanted: dict[IndexRef, tuple[Stream, str]] = {
             (stream.id, index.id): (stream, name)
             for stream in self._machine.streams.values()
             for name, index in stream.indexes.items()
@@ -155,7 +155,7 @@ class Indexer:
         ]
         for place in gone:
             del self._contents[place]
-            self._jobs.run(Lane.INDEX, partial(self.files.remove, place))
+            self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, place))
         for place, (stream, name) in wanted.items():
             if place not in self._contents:
                 definition = stream.indexes[name]
@@ -167,7 +167,7 @@ class Indexer:
         if is_first:
             self._is_busy = True
             kept = [*wanted, *((stream_id, KEY) for stream_id in streams)]
-            self._jobs.run(Lane.INDEX, partial(self.files.clean, kept), self._cleaned)
+            self._jobs.run(WorkerThread.INDEX, partial(self.files.clean, kept), self._cleaned)
 
     def _cleaned(self, done: Future[list[int]]) -> None:
         self._is_busy = False
@@ -215,7 +215,7 @@ class Indexer:
             except DamagedBatch as damage:
                 return damage
 
-        self._jobs.run(Lane.STREAMS, job, partial(self._was_read, content, read))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._was_read, content, read))
 
     def _was_read(
         self, content: Content, read: Read, done: Future[list[Batch] | DamagedBatch]
@@ -246,7 +246,7 @@ class Indexer:
                 result = error
             return result, clock.now() - began
 
-        self._jobs.run(Lane.INDEX, timed, partial(self._ran, content, then))
+        self._jobs.run(WorkerThread.INDEX, timed, partial(self._ran, content, then))
 
     def _ran(
         self,

@@ -21,7 +21,7 @@ from ...storage.indexes.values import Source, source_of
 from ..runtime import clock, memory
 from ..state.index_definitions import IndexDefinition
 from ..state.stream import Stream
-from .files import IndexFiles, Place
+from .files import IndexFiles, IndexRef
 
 logger = logging.getLogger(__name__)
 
@@ -55,7 +55,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Do:
-    """Run `job` on the index lane, then `done` on the loop."""
+    """Run `job` on the index thread, then `done` on the loop."""
 
     job: Callable[[], object]
     done: Callable[[object], None]
@@ -66,13 +66,13 @@ Plan: TypeAlias = Read | Do | None
 
 class Content(Protocol):
     stream: Stream
-    place: Place
+    place: IndexRef
 
     def plan(self, now: float) -> Plan:
         """What to do next, on the loop; None if nothing is due."""
 
     def digest(self, batches: Sequence[Batch], read: Read) -> object:
-        """Take in what was read, on the index lane."""
+        """Take in what was read, on the index thread."""
 
     def digested(self, result: object, read: Read, now: float) -> None:
         """Hear what `digest` returned, on the loop."""
@@ -87,7 +87,7 @@ class TreeContent:
         self.stream = stream
         self.name = name
         self.definition = definition
-        self.place: Place = (stream.id, definition.id)
+        self.place: IndexRef = (stream.id, definition.id)
         self.source = find_source(definition.on)
         self.tree: ValueIndex | None = None
         """Open, and known to be of this stream's records."""
@@ -103,7 +103,7 @@ class TreeContent:
         self._files = files
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
-        """Entries, each list in order. Changed on the index lane only."""
+        """Entries, each list in order. Changed on the index thread only."""
         self._parts: Iterator[tuple[list[bytes], bool]] | None = None
         self._count = 0
         self._sum = TreeSum()

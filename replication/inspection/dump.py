@@ -186,7 +186,7 @@ class Dump:
         row = self._rows.get(number)
         state = LogState.from_list(row.log) if row is not None else LogState()
         sizes = (size for _, size in state.segments)
-        vouched = dict(zip(state.names(), sizes, strict=True))
+        known_durable = dict(zip(state.names(), sizes, strict=True))
         seams = {each.base_offset: each for each in state.compacted}
         names = segment_names(folder.list_inside(stream_folder))
         for name in names:
@@ -197,12 +197,12 @@ class Dump:
                 scan = LogScan(folder.files)
                 continue
             path = store_path(stream_folder, *name)
-            part, durable = FilePart(path, 0, folder.size_of(path)), vouched.get(name, 0)
+            part, durable = FilePart(path, 0, folder.size_of(path)), known_durable.get(name, 0)
             if scan.next_offset != base_offset:
                 # Behind what compaction replaced, or is about to replace, which is shown too.
                 scan = LogScan(folder.files)
             seam = seams.get(base_offset) if durable else None
-            for seen in scan.segment(base_offset, [part], vouched=durable, seam=seam):
+            for seen in scan.segment(base_offset, [part], known_durable=durable, seam=seam):
                 if isinstance(seen, Finding):
                     yield self._finding(seen)
                 elif self._selection.holds(seen.batch.base_offset, seen.batch.next_offset):
@@ -254,7 +254,8 @@ def _command(command: msgspec.Struct) -> Row:
 
 
 def _shown(struct: msgspec.Struct) -> Row:
-    return {name: _value(value) for name, value in msgspec.structs.asdict(struct).items()}
+    fields = zip(struct.__struct_encode_fields__, msgspec.structs.astuple(struct), strict=True)
+    return {name: _value(value) for name, value in fields}
 
 
 def _value(value: Any) -> Any:

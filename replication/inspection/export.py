@@ -60,7 +60,7 @@ def _of_files(folder: StoppedFolder, stream_id: int, log: LogState | None) -> It
     for name, (base_offset, size) in zip(log.names(), log.segments, strict=True):
         part = FilePart(store_path(folder.stream_folder(stream_id), *name), 0, size)
         seam = seams.get(base_offset)
-        for seen in scan.segment(base_offset, [part], vouched=size, seam=seam):
+        for seen in scan.segment(base_offset, [part], known_durable=size, seam=seam):
             if isinstance(seen, Finding):
                 raise Damaged(seen.path, seen.position, seen.reason)
             yield seen.batch

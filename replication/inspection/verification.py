@@ -45,7 +45,7 @@ class Tally:
 
 
 @dataclass(slots=True)
-class _Vouched:
+class _Checkpointed:
     """What the checkpoint in force says."""
 
     path: str
@@ -66,17 +66,17 @@ class Verification:
         self.tally = Tally()
         self._folder = folder
         self._advance = advance
-        self._vouched = self._read_checkpoints()
-        segments = [size for row in self._vouched.streams for _, size in _state(row).segments]
+        self._checkpointed = self._read_checkpoints()
+        segments = [size for row in self._checkpointed.streams for _, size in _state(row).segments]
         self.bytes_total = self.tally.bytes + sum(segments) + self._wal_bytes()
 
     def run(self) -> Iterator[Finding]:
         """Yield what is found, as it is found. Raises OSError."""
         self._advance(self.tally.bytes)
         yield from self._folder.findings
-        yield from self._vouched.findings
+        yield from self._checkpointed.findings
         yield from self._verify_wal()
-        for row in self._vouched.streams:
+        for row in self._checkpointed.streams:
             self.tally.streams += 1
             yield from self._verify_stream(row)
         yield from self._look_at_staging()
@@ -88,7 +88,7 @@ class Verification:
 
     # ---- checkpoints
 
-    def _read_checkpoints(self) -> _Vouched:
+    def _read_checkpoints(self) -> _Checkpointed:
         """The one in force is the one that the next start would put in place."""
         own_path = checkpoint.path_in(self._folder.path)
         own = self._read_checkpoint(own_path)
@@ -101,30 +101,30 @@ class Verification:
         fetched.findings = [*own.findings, remark, *fetched.findings]
         return fetched
 
-    def _read_checkpoint(self, path: str) -> _Vouched:
-        folder, vouched = self._folder, _Vouched(path)
+    def _read_checkpoint(self, path: str) -> _Checkpointed:
+        folder, checkpointed = self._folder, _Checkpointed(path)
         if not folder.files.exists(path):
-            return vouched
+            return checkpointed
         try:
             sections = checkpoint.read_placed(folder.files, path)
         except Damaged as error:
-            vouched.findings.append(Finding.of(error, path))
-            vouched.is_readable = False
-            return vouched
+            checkpointed.findings.append(Finding.of(error, path))
+            checkpointed.is_readable = False
+            return checkpointed
         self.tally.bytes += folder.size_of(path)
         for position, section in sections:
             try:
                 row = decode_section(section)
                 if isinstance(row, StreamRow):
-                    vouched.streams.append(row)
+                    checkpointed.streams.append(row)
                 elif isinstance(row, Meta):
-                    vouched.meta = row
+                    checkpointed.meta = row
             except BadCheckpoint as error:
                 reason = f"a section that this version does not understand: {error}"
-                vouched.findings.append(Finding(path, position, reason))
-        if vouched.meta is None:
-            vouched.findings.append(Finding(path, 0, "it does not say what it covers"))
-        return vouched
+                checkpointed.findings.append(Finding(path, position, reason))
+        if checkpointed.meta is None:
+            checkpointed.findings.append(Finding(path, 0, "it does not say what it covers"))
+        return checkpointed
 
     # ---- the write-ahead log
 
@@ -134,7 +134,7 @@ class Verification:
         return sum(folder.size_of(f"{folder.wal_folder}/{name}") for name in names)
 
     def _verify_wal(self) -> Iterator[Finding]:
-        folder, meta = self._folder, self._vouched.meta
+        folder, meta = self._folder, self._checkpointed.meta
         if not folder.list_inside(folder.wal_folder):
             if meta is not None:
                 yield Finding(folder.wal_folder, 0, "the write-ahead log is missing")
@@ -149,7 +149,7 @@ class Verification:
                 self.tally.frames += 1
                 self._count(seen.size)
         image = scan.image
-        if image is None or not is_whole or not self._vouched.is_readable:
+        if image is None or not is_whole or not self._checkpointed.is_readable:
             return
         after, term = (meta.applied_index, meta.applied_term) if meta is not None else (0, 0)
         if image.base_index > after:
@@ -196,7 +196,7 @@ class Verification:
         stream_folder = folder.stream_folder(row.id)
         index = IndexCheck(folder.files, index_path(stream_folder, *name), name.base_offset)
         parts = self._parts(stream_folder, name, size)
-        for seen in scan.segment(name.base_offset, parts, vouched=size, seam=seam):
+        for seen in scan.segment(name.base_offset, parts, known_durable=size, seam=seam):
             if isinstance(seen, Finding):
                 yield seen
                 return
@@ -214,7 +214,7 @@ class Verification:
     def _parts(self, stream_folder: str, wanted: SegmentName, size: int) -> list[FilePart]:
         """Where the bytes of a segment are: in its file, or partly in a piece yet to be placed."""
         store = store_path(stream_folder, *wanted)
-        if self._vouched.is_fetched:
+        if self._checkpointed.is_fetched:
             for name in self._folder.list_inside(stream_folder):
                 if not name.endswith(PIECE_SUFFIX):
                     continue
@@ -230,7 +230,7 @@ class Verification:
         """A fetch that was interrupted: its pieces are verified before they count."""
         folder = self._folder
         fetching = checkpoint.path_in(folder.path) + FETCHING
-        if not folder.files.exists(fetching) or self._vouched.is_fetched:
+        if not folder.files.exists(fetching) or self._checkpointed.is_fetched:
             return
         try:
             checkpoint.read(folder.files, fetching)
@@ -247,7 +247,7 @@ class Verification:
         size, good = self._folder.size_of(path), 0
         scan, part = LogScan(self._folder.files), FilePart(path, 0, size)
         segment, start = piece_place(path.rpartition("/")[2])
-        first = scan.segment(segment.base_offset, [part], vouched=0)
+        first = scan.segment(segment.base_offset, [part], known_durable=0)
         for seen in scan.continuation(part) if start else first:
             if not isinstance(seen, Finding):
                 good = seen.position + seen.batch.size
@@ -258,24 +258,24 @@ class Verification:
     def _look_behind(self) -> Iterator[Finding]:
         """Bytes and files that no checkpoint vouches for, all streams in one remark."""
         folder = self._folder
-        if not self._vouched.is_readable:
+        if not self._checkpointed.is_readable:
             reason = "not looked at: what should be there, only the checkpoint could say"
             yield Finding(folder.streams_folder, 0, reason, is_damage=False)
             return
-        vouched = {
+        checkpointed = {
             store_path(folder.stream_folder(row.id), *name): size
-            for row in self._vouched.streams
+            for row in self._checkpointed.streams
             for state in [_state(row)]
             for name, (_, size) in zip(state.names(), state.segments, strict=True)
         }
         surplus = [
-            folder.size_of(path) - vouched.get(path, 0)
+            folder.size_of(path) - checkpointed.get(path, 0)
             for stream_folder, name in self._stream_files()
             for path in [f"{stream_folder}/{name}"]
             if segment_names([name.removesuffix(NEW_SUFFIX)])
         ]
         behind = [size for size in surplus if size > 0]
-        if behind and not self._vouched.is_fetched:
+        if behind and not self._checkpointed.is_fetched:
             reason = f"{sum(behind)} bytes in {len(behind)} files are behind the checkpoint: the"
             reason += " next start cuts them, what was acknowledged is in the write-ahead log"
             yield Finding(folder.streams_folder, 0, reason, is_damage=False)

@@ -3,7 +3,7 @@
 The work is a generator: it yields what it waits for, and is sent what came of it.
 
     answer = yield fetcher.ask(peer, RepairRead, …)     the node's answer, None if it is late
-    result = yield job                                  what the job returns, on the streams lane
+    result = yield job                                  what the job returns, on the streams thread
     yield Pause(until)
 """
 
@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 from ..raft.messages import Message, RepairData, RepairRead, SnapshotData, SnapshotRead
 from ..runtime import clock
-from ..runtime.runtime import Jobs, Lane
+from ..runtime.runtime import Jobs, WorkerThread
 
 PIECE_BYTES = 256 << 10
 """Asked for at a time: other work of that node, and of this one's disk, waits for no more."""
@@ -41,8 +41,8 @@ class Pause:
     until: float
 
 
-Job: TypeAlias = Callable[[], Any]
-Steps: TypeAlias = Generator[Asked | Pause | Job, Any, None]
+DiskJob: TypeAlias = Callable[[], Any]
+Steps: TypeAlias = Generator[Asked | Pause | DiskJob, Any, None]
 
 
 class GiveUp(Exception):
@@ -132,7 +132,7 @@ class Fetcher:
                 self._jobs.call_at(step.until, partial(self._go_on, steps, None))
                 return
             if not isinstance(step, Asked):
-                self._jobs.run(Lane.STREAMS, step, partial(self._done, steps))
+                self._jobs.run(WorkerThread.STREAMS, step, partial(self._done, steps))
                 return
             if step.answer is None:
                 self._awaited = step

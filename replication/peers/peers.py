@@ -109,7 +109,7 @@ class Peers:
 
     def follow(self, members: Members) -> None:
         """Speak with these from now on, and with nobody else. First called before `start`."""
-        if self._members is not None and self._members.incarnation != members.incarnation:
+        if self._members is not None and self._members.disk_id != members.disk_id:
             # They have to hear who this node is now before they hear anything else of it.
             for link in self.outbound.values():
                 link.transport.abort()
@@ -157,13 +157,13 @@ class Peers:
             self.node_id,
             self.members.cluster_id,
             self._http_url,
-            self.members.incarnation,
+            self.members.disk_id,
             self._advertise,
             self.members.index,
             peer,
             NEWEST_LEVEL,
             build_version(),
-            self.members.may_found,
+            self.members.may_bootstrap,
         )
 
     def emit(self, peer: str, message: Message) -> None:
@@ -234,7 +234,7 @@ class Peers:
         hello = self.hellos.get(peer)
         places = [
             self.addresses[peer] if is_here else None,
-            self.members.founder_address(peer),
+            self.members.initial_address(peer),
             hello.raft if hello is not None else None,
         ]
         known = list(dict.fromkeys(place for place in places if place is not None))
@@ -284,7 +284,7 @@ class Peers:
         """Does somebody else have this id, somebody who is there?"""
         if hello.node == self.node_id:
             return True
-        return old is not None and old.hello.incarnation != hello.incarnation
+        return old is not None and old.hello.disk_id != hello.disk_id
 
     def _is_elsewhere(self, hello: Hello, machine: str) -> bool:
         """Was this data somewhere else before, and do neither log nor settings know it here?
@@ -292,9 +292,9 @@ class Peers:
         The node has moved, or this is a copy of its data. Somebody has to say: `cute cluster add`.
         The same port of the same machine is the same place, by whatever name.
         """
-        known = {self.addresses.get(hello.node), self.members.founder_address(hello.node)}
+        known = {self.addresses.get(hello.node), self.members.initial_address(hello.node)}
         before = self.hellos.get(hello.node, hello)
-        if before.incarnation != hello.incarnation or hello.raft in {*known, before.raft}:
+        if before.disk_id != hello.disk_id or hello.raft in {*known, before.raft}:
             return False
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 

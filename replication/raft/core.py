@@ -169,9 +169,9 @@ class RaftCore(Leading):
             self._next[node] = (acked or self._wal.last_index) + 1
             self._kick = True
 
-    def introduced(self, peer: str, incarnation: str) -> None:
-        is_new = self._incarnations.get(peer) != incarnation
-        super().introduced(peer, incarnation)
+    def introduced(self, peer: str, disk_id: str) -> None:
+        is_new = self._disk_ids.get(peer) != disk_id
+        super().introduced(peer, disk_id)
         if is_new and self._progress.pop(self._node(peer), None) is not None:
             # What another disk acknowledged says nothing of this one.
             self._lead_members()
@@ -182,7 +182,7 @@ class RaftCore(Leading):
         self._reads.fail()
         super()._SyncObj__onBecomeLeader()
         if not self.members.is_known:
-            self._append_config(self.members.founding(self._incarnations))
+            self._append_config(self.members.bootstrap_config(self._disk_ids))
         self._kick = True
         logger.info("became leader", extra={"term": self._term, "index": self._noop_index})
 
@@ -269,7 +269,7 @@ class RaftCore(Leading):
         ready.
         """
         if self.may_change_members():
-            step = next_step(self.members.newest, self._incarnations, self._is_caught_up)
+            step = next_step(self.members.newest, self._disk_ids, self._is_caught_up)
             if step is not None:
                 self._append_config(step)
 

@@ -6,7 +6,7 @@ without a majority back to follower. Added here, at the places where it asks or 
 - pre-vote: nobody raises the term without a majority that would vote for it (Ongaro's thesis, 9.6);
 - stickiness: no vote against a leader that was heard from lately;
 - a voter counts once, and only if it is a member with the disk that the log names (`members.py`);
-- a cluster is founded by all of its nodes, not by a majority (`gathering.py`);
+- a cluster is founded by all of its nodes, not by a majority (`bootstrap.py`);
 - a broken connection to the leader shortens the wait, since a killed process closes its sockets;
 - so does a majority that comes together without a leader, as after a power failure;
 - a drained node stands only when the others had time to elect one of theirs, and did not: it may be
@@ -26,8 +26,8 @@ from pysyncobj.node import Node
 
 from ..config import Timing
 from ..runtime import clock
+from .bootstrap import Bootstrap
 from .gate import Gate
-from .gathering import Gathering
 from .journal import RaftJournal
 from .members import Members
 from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteRequest
@@ -44,7 +44,7 @@ DRAINED_WAIT = 3
 """A drained node gives the others so many of the longest timeouts."""
 
 _NOBODY = ""
-"""An incarnation that no folder has: what to ask a voter for that has not been heard yet."""
+"""A disk id that no folder has: what to ask a voter for that has not been heard yet."""
 
 
 class Fatal(BaseException):
@@ -100,12 +100,12 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._wal = journal.wal
         self.gate = gate
         self.timing = timing
-        self.gathering = Gathering(members, self.is_connected)
+        self.bootstrap = Bootstrap(members, self.is_connected)
         self.nodes: dict[str, Node] = {}
         self._learners: set[Node] = set()
         self._seated: set[Node] = set()
         """The other voters that have the disk which the config names: only they vote and count."""
-        self._incarnations: dict[str, str] = {}
+        self._disk_ids: dict[str, str] = {}
         """Which disk the others have, as they said."""
         self._sequence = 0
         self._heard = float("-inf")
@@ -178,17 +178,17 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._seat()
 
     def _seat(self) -> None:
-        voters, heard = self.members.newest.voters(), self._incarnations
+        voters, heard = self.members.newest.voters(), self._disk_ids
         self._seated = {node for node in self._others if voters[node.id] == heard.get(node.id)}
 
-    def introduced(self, peer: str, incarnation: str) -> None:
+    def introduced(self, peer: str, disk_id: str) -> None:
         """`peer` has opened a connection and said which disk it has."""
-        self._incarnations[peer] = incarnation
+        self._disk_ids[peer] = disk_id
         self._seat()
         self._expect_leader()
 
     def _voter_asked(self, peer: str) -> str | None:
-        """The incarnation that has the vote of `peer`, by this node's log."""
+        """The disk id that has the vote of `peer`, by this node's log."""
         if not self.members.is_known:
             return None
         return self.members.newest.voters().get(peer) or _NOBODY
@@ -218,8 +218,8 @@ class Elections(SyncObj):  # type: ignore[misc]
 
         A new cluster begins only when all nodes are connected: its first config names their disks.
         """
-        here = {node.id for node in self._others & self._connected} & self._incarnations.keys()
-        if self.gathering.suffices(here) and self._leader is None and self._state == FOLLOWER:
+        here = {node.id for node in self._others & self._connected} & self._disk_ids.keys()
+        if self.bootstrap.suffices(here) and self._leader is None and self._state == FOLLOWER:
             self._pre_vote = None
             self._deadline = min(self._deadline, clock.now() + self._head_start())
 
@@ -266,7 +266,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return self._leader is not None and self._heard > horizon
 
     def _on_vote_request(self, node: Node, request: VoteRequest) -> None:
-        if not self.gathering.may_vote(request.voter):
+        if not self.bootstrap.may_vote(request.voter):
             return
         if request.transfer or not self._leader_is_fresh():
             message = {
@@ -281,7 +281,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         wanted = self._state == CANDIDATE and vote.term == self._term
         if wanted and node in self._others and node.id not in self._voters:
             self._voters.add(node.id)
-            if self.gathering.suffices(self._voters):
+            if self.bootstrap.suffices(self._voters):
                 for _ in self._voters:
                     counted = {"type": "response_vote", "term": vote.term}
                     self._SyncObj__onMessageReceived(node, counted)
@@ -293,7 +293,7 @@ class Elections(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Stock code asks this just before it starts an election: the place for the pre-vote."""
-        if not self.gathering.may_stand():
+        if not self.bootstrap.may_stand():
             return False
         if self._leaves_it_to_others():
             return False
@@ -301,7 +301,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             return self._may_campaign()
         asked = self._pre_vote
         if asked is not None and asked.term == self._term + 1:
-            if self.gathering.suffices(asked.granted):
+            if self.bootstrap.suffices(asked.granted):
                 return self._may_campaign()
             if clock.now() < asked.until:
                 return False
@@ -331,7 +331,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         theirs = (request.last_term, request.last_index)
         ours = (self.journal.last_term, self.journal.last_index)
         granted = request.term >= self._term and theirs >= ours and not self._leader_is_fresh()
-        granted = granted and self.gathering.may_vote(request.voter)
+        granted = granted and self.bootstrap.may_vote(request.voter)
         self.gate.post(node.id, PreVoteReply(self._term, request.round, granted))
 
     def _on_pre_vote_reply(self, node: Node, reply: PreVoteReply) -> None:

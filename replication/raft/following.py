@@ -162,7 +162,7 @@ class Following(Elections):
         if first <= journal.last_index:
             if first <= self._commit:
                 raise Fatal(f"{node.id} wants to overwrite committed entry {first}")
-            if first <= self.members.founded_at:
+            if first <= self.members.bootstrap_index:
                 raise Fatal(f"{node.id} wants to overwrite the entry that founded this cluster")
             journal.truncate(first)
         journal.extend(new)

@@ -38,7 +38,7 @@ class Gate(Transport):  # type: ignore[misc]
         self._emit = emit
         self._held: defaultdict[str, deque[tuple[int, Message]]] = defaultdict(deque)
         self.voter_of: Callable[[str], str | None] = lambda peer: None
-        """The incarnation whose vote a candidate asks for."""
+        """The disk id whose vote a candidate asks for."""
         self.transfer_term: int | None = None
         """The term of an election the leader asked for; its vote requests say so."""
 

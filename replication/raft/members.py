@@ -3,10 +3,10 @@
 A config entry carries the whole list. The newest one in the log rules, committed or not; one that
 is truncated rules no more. Before the first, the settings do (`--cluster`).
 
-A voter is a node with its disk: an id *and* an incarnation, which a data folder draws when it is
+A voter is a node with its disk: an id *and* a disk id, which a data folder draws when it is
 made. A node that comes back under its old id with an empty disk is another voter. It replaces the
 old one by two changes, as any other node would; the first one takes the old one out of the count. A
-voter whose incarnation nobody has heard yet belongs to the number of which a majority is needed,
+voter whose disk id nobody has heard yet belongs to the number of which a majority is needed,
 but cannot vote.
 """
 
@@ -34,7 +34,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     port: Port
     """Where it listens for the others."""
     is_voter: bool = True
-    incarnation: str | None = None
+    disk_id: str | None = msgspec.field(default=None, name="incarnation")  # as dumps name it
     """Of the data folder that counts; None until the leader has heard from it."""
     becomes_voter: bool = False
     """A learner that the leader promotes once it has caught up."""
@@ -76,8 +76,8 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
         return Config(others, (*self.former, node)[-FORMER_MAX:])
 
     def voters(self) -> dict[str, str | None]:
-        """Incarnations by id."""
-        return {member.id: member.incarnation for member in self.members if member.is_voter}
+        """Disk ids by id."""
+        return {member.id: member.disk_id for member in self.members if member.is_voter}
 
 
 def encode_config(config: Config) -> bytes:
@@ -95,7 +95,7 @@ def decode_config(payload: bytes | memoryview) -> Config:
 def is_one_step(old: Config, new: Config) -> bool:
     """Do every two majorities of the old and the new voters meet?
 
-    They do if one voter comes or goes, or if one that was never heard gets its incarnation
+    They do if one voter comes or goes, or if one that was never heard gets its disk id
     (Ongaro's thesis, section 4.1).
     """
     before, after = old.voters(), new.voters()
@@ -132,10 +132,10 @@ def removed(config: Config, node: str) -> Config:
     return config.without(node)
 
 
-def refounded(
-    config: Config, addresses: Mapping[str, tuple[str, int]], founder: str, incarnation: str
+def bootstrapped_anew(
+    config: Config, addresses: Mapping[str, tuple[str, int]], survivor: str, disk_id: str
 ) -> Config:
-    """The members at `addresses`, of a cluster that `founder` begins anew with the data it has.
+    """The members at `addresses`, of a cluster that `survivor` begins anew with the data it has.
 
     It alone votes at first. Who was a learner, or drained, still is.
     """
@@ -144,14 +144,14 @@ def refounded(
         members = members.without(member.id)
     for node, (host, port) in addresses.items():
         known = config.get(node) or Member(node, host, port)
-        founds = node == founder
+        is_survivor = node == survivor
         member = msgspec.structs.replace(
             known,
             host=host,
             port=port,
-            is_voter=founds,
-            becomes_voter=not founds and (known.is_voter or known.becomes_voter),
-            incarnation=incarnation if founds else None,
+            is_voter=is_survivor,
+            becomes_voter=not is_survivor and (known.is_voter or known.becomes_voter),
+            disk_id=disk_id if is_survivor else None,
         )
         members = members.put(member)
     return members
@@ -170,11 +170,11 @@ def drained(config: Config, node: str, *, is_drained: bool) -> Config:
     return changed
 
 
-def name_cluster(founders: Config) -> str:
+def name_cluster(initial_members: Config) -> str:
     """The id of the cluster that these nodes found with these disks: the same, whoever leads it
     first, and whichever build that runs.
     """
-    rows = [msgspec.structs.astuple(member)[:_NAMING_FIELDS] for member in founders.members]
+    rows = [msgspec.structs.astuple(member)[:_NAMING_FIELDS] for member in initial_members.members]
     return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode([rows]))
 
 
@@ -182,19 +182,19 @@ class Members:
     """The configs in the log that may still matter, oldest first, seen by one node."""
 
     def __init__(
-        self, node_id: str, incarnation: str, founders: Config, *, joins: bool = False
+        self, node_id: str, disk_id: str, initial_members: Config, *, joins: bool = False
     ) -> None:
-        """`founders`: whom the settings name. `joins`: this node is not one of them."""
+        """`initial_members`: whom the settings name. `joins`: this node is not one of them."""
         self.node_id = node_id
-        self.incarnation = incarnation
-        self._founders = founders
+        self.disk_id = disk_id
+        self._initial_members = initial_members
         self._joins = joins
         self._history: list[tuple[int, Config]] = []
         self.cluster_id: str | None = None
         """Of the cluster that this node's data is of, once that is known."""
-        self.founded_at = 0
-        """Index of the first config in the log. All founders had an empty disk when they voted for
-        the leader that wrote it, so no other leader can have written another one.
+        self.bootstrap_index = 0
+        """Index of the first config in the log. All initial members had an empty disk when they
+        voted for the leader that wrote it, so no other leader can have written another one.
         """
         self.feature_level = FIRST_LEVEL
         """As of the applied index: who does not know it cannot take part."""
@@ -212,7 +212,7 @@ class Members:
 
     @property
     def newest(self) -> Config:
-        return self._history[-1][1] if self._history else self._founders
+        return self._history[-1][1] if self._history else self._initial_members
 
     @property
     def index(self) -> int:
@@ -230,7 +230,7 @@ class Members:
         me = self.newest.get(self.node_id)
         if me is None or not me.is_voter:
             return False
-        return me.incarnation == self.incarnation if self.is_known else not self._joins
+        return me.disk_id == self.disk_id if self.is_known else not self._joins
 
     @property
     def is_drained(self) -> bool:
@@ -239,37 +239,37 @@ class Members:
         return me is not None and me.is_drained
 
     def may_vote(self, addressed: str | None) -> bool:
-        """May this node vote when asked for the vote of that incarnation?
+        """May this node vote when asked for the vote of that disk id?
 
         The candidate's log decides, not this node's, which may be behind. None: that log names no
         members, because the cluster begins. A node whose log names some does not vote then.
         """
-        return self.may_found if addressed is None else addressed == self.incarnation
+        return self.may_bootstrap if addressed is None else addressed == self.disk_id
 
     @property
-    def may_found(self) -> bool:
+    def may_bootstrap(self) -> bool:
         """Is this node's disk empty, and is it one of those that are to found a cluster?"""
         return not self.is_known and not self._joins and self.cluster_id is None
 
-    def founding(self, heard: Mapping[str, str]) -> Config:
-        """The first config: the settings', with the incarnations heard by now."""
-        heard = {**heard, self.node_id: self.incarnation}
+    def bootstrap_config(self, heard: Mapping[str, str]) -> Config:
+        """The first config: the settings', with the disk ids heard by now."""
+        heard = {**heard, self.node_id: self.disk_id}
         return Config.of(
-            msgspec.structs.replace(member, incarnation=heard.get(member.id))
-            for member in self._founders.members
+            msgspec.structs.replace(member, disk_id=heard.get(member.id))
+            for member in self._initial_members.members
         )
 
-    def founders_differ(self) -> bool:
+    def initial_members_differ(self) -> bool:
         """Do the settings name others, or other addresses, than the log?"""
 
         def addresses(config: Config) -> dict[str, tuple[str, int]]:
             return {member.id: member.address for member in config.members}
 
-        return self.is_known and addresses(self._founders) != addresses(self.newest)
+        return self.is_known and addresses(self._initial_members) != addresses(self.newest)
 
-    def founder_address(self, node: str) -> tuple[str, int] | None:
+    def initial_address(self, node: str) -> tuple[str, int] | None:
         """Where the settings say that node is."""
-        member = self._founders.get(node)
+        member = self._initial_members.get(node)
         return member.address if member is not None else None
 
     def may_be(self, node: str) -> bool:
@@ -288,7 +288,7 @@ class Members:
         self._told[peer] = index, ids
 
     def add(self, index: int, config: Config) -> None:
-        self.founded_at = self.founded_at or index
+        self.bootstrap_index = self.bootstrap_index or index
         self._history.append((index, config))
         self.changes += 1
 
@@ -311,15 +311,15 @@ class Members:
 def next_step(
     config: Config, heard: Mapping[str, str], is_caught_up: Callable[[str], bool]
 ) -> Config | None:
-    """What the leader changes by itself: incarnations it did not know, learners that are ready."""
+    """What the leader changes by itself: disk ids it did not know, learners that are ready."""
     for member in config.members:
-        incarnation = heard.get(member.id, member.incarnation)
-        if incarnation != member.incarnation:
-            is_new = member.is_voter and member.incarnation is not None
+        disk_id = heard.get(member.id, member.disk_id)
+        if disk_id != member.disk_id:
+            is_new = member.is_voter and member.disk_id is not None
             return config.put(
                 msgspec.structs.replace(
                     member,
-                    incarnation=incarnation,
+                    disk_id=disk_id,
                     is_voter=member.is_voter and not is_new,
                     becomes_voter=member.becomes_voter or is_new,
                 )

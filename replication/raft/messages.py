@@ -40,7 +40,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     node: str
     cluster_id: str | None
     http_url: str | None
-    incarnation: str
+    disk_id: str
     """Of the sender's data folder."""
     raft: tuple[str, Port]
     """Where to dial back."""
@@ -52,7 +52,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     """The newest feature level that the sender knows."""
     version: str | None = None
     """Of the sender's build."""
-    may_found: bool = True
+    may_bootstrap: bool = True
     """Its disk is empty, and it would found a cluster. Builds that do not say so have the same rule
     for their votes.
     """
@@ -60,7 +60,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     @property
     def is_empty(self) -> bool:
         """Is there nothing that a new cluster could do harm to?"""
-        return self.may_found and self.cluster_id is None and not self.members_index
+        return self.may_bootstrap and self.cluster_id is None and not self.members_index
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -159,7 +159,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     transfer: bool
     """The leader itself asked for this election: a fresh leader is no reason to refuse."""
     voter: str | None
-    """The incarnation whose vote is asked for; None if the candidate's log names no members."""
+    """The disk id whose vote is asked for; None if the candidate's log names no members."""
 
 
 class Vote(msgspec.Struct, frozen=True, array_like=True, tag=4):

@@ -27,7 +27,7 @@ from ..measures import DamagedPlace
 from ..peers.fetcher import PIECE_BYTES, Fetcher, Steps
 from ..raft.messages import RepairData, RepairRead
 from ..runtime import clock
-from ..runtime.runtime import Lane
+from ..runtime.runtime import WorkerThread
 from .scrub import Scrub
 
 logger = logging.getLogger(__name__)
@@ -50,12 +50,12 @@ Then = Callable[[bool], None]
 
 
 @dataclass(slots=True)
-class Place:
+class PendingRepair:
     """The damage at one offset of one stream."""
 
     stream_id: int
     damage: DamagedBatch
-    mended_bytes: int = 0
+    repaired_bytes: int = 0
     failures: int = 0
     again_at: float = 0.0
     copies: dict[str, str] = field(default_factory=dict)
@@ -76,12 +76,12 @@ class Place:
         return {"path": damage.path, "position": damage.position, "reason": damage.reason}
 
 
-class Mended(NamedTuple):
+class Repaired(NamedTuple):
     """What became of an attempt."""
 
     written_bytes: int = 0
     end_offset: int | None = None
-    """The place is mended up to here; None: it is not."""
+    """The place is repaired up to here; None: it is not."""
     damage: DamagedBatch | None = None
     """What is damaged now: before, at or behind the place."""
     refused: str | None = None
@@ -97,15 +97,15 @@ class Repairs:
         self._measures = context.measures
         self._post = context.core.gate.post
         self._wake = context.wake
-        self._places: dict[tuple[int, int], Place] = {}
+        self._places: dict[tuple[int, int], PendingRepair] = {}
         self._fetcher = Fetcher(self._jobs, self._post)
         self._scrub = Scrub(context, self, renew_checkpoint)
         for stream_id, damage in self._stream_files.found_damaged:
             self._note(stream_id, damage)
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
-        """Have a damaged batch mended. `then` hears True when it is worth to look again, False when
-        nobody could help for now.
+        """Have a damaged batch repaired. `then` hears True when it is worth to look again, False
+        when nobody could help for now.
         """
         place = self._note(stream_id, damage)
         self._wake()
@@ -116,10 +116,10 @@ class Repairs:
         else:
             place.waiting.append(then)
 
-    def _note(self, stream_id: int, damage: DamagedBatch) -> Place | None:
+    def _note(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
         place = self._places.get((stream_id, damage.offset))
         if place is None and len(self._places) < PLACES_MAX:
-            place = Place(stream_id, damage)
+            place = PendingRepair(stream_id, damage)
             self._places[place.key] = place
             logger.warning("damaged", extra=place.facts())
         return place
@@ -129,11 +129,11 @@ class Repairs:
 
     @property
     def count(self) -> int:
-        """How many places wait to be mended."""
+        """How many places wait to be repaired."""
         return len(self._places)
 
     @property
-    def unmended_count(self) -> int:
+    def unrepaired_count(self) -> int:
         """How many of them nobody could help with so far."""
         return sum(place.failures > 0 for place in self._places.values())
 
@@ -171,7 +171,7 @@ class Repairs:
 
     # ---- this node's damage
 
-    def _take_up(self, place: Place) -> None:
+    def _take_up(self, place: PendingRepair) -> None:
         peers = self._core.connected_members()
         others = [member.id for member in self._core.members.newest.members]
         node_id = self._core.members.node_id
@@ -180,9 +180,9 @@ class Repairs:
             # A start, or a cut: whoever waits goes on waiting.
             place.again_at = clock.now() + AGAIN_S
             return
-        self._fetcher.begin(self._mend(place, peers))
+        self._fetcher.begin(self._repair(place, peers))
 
-    def _mend(self, place: Place, peers: list[str]) -> Steps:
+    def _repair(self, place: PendingRepair, peers: list[str]) -> Steps:
         """Ask one node after the other, until one has a copy that fits."""
         generation = yield partial(self._stream_files.generation_at, *place.key)
         if generation != place.generation:
@@ -196,11 +196,11 @@ class Repairs:
             if answer.data is None:
                 place.copies[peer] = DAMAGED
                 continue
-            mended: Mended = yield partial(self._write, place, answer.data)
-            if mended.refused is None:
-                self._mended(place, mended)
+            repaired: Repaired = yield partial(self._write, place, answer.data)
+            if repaired.refused is None:
+                self._repaired(place, repaired)
                 return
-            facts = {**place.facts(), "peer": peer, "refused": mended.refused}
+            facts = {**place.facts(), "peer": peer, "refused": repaired.refused}
             logger.warning("a bad copy", extra=facts)
             place.copies[peer] = UNFIT
         self._put_off(place)
@@ -209,26 +209,26 @@ class Repairs:
         """A copy arrived, or a refusal."""
         self._fetcher.answered(peer, message)
 
-    def _write(self, place: Place, data: bytes) -> Mended:
+    def _write(self, place: PendingRepair, data: bytes) -> Repaired:
         files, (stream_id, offset) = self._stream_files, place.key
         if files.generation_at(stream_id, offset) != place.generation:
-            return Mended(end_offset=offset)
+            return Repaired(end_offset=offset)
         try:
-            behind, written = files.mend(stream_id, offset, data)
+            behind, written = files.repair(stream_id, offset, data)
         except DamagedBatch as damage:
-            return Mended(damage=damage)
+            return Repaired(damage=damage)
         except BadCopy as error:
-            return Mended(refused=str(error))
+            return Repaired(refused=str(error))
         try:
             files.verify(stream_id, behind, PIECE_BYTES)
         except DamagedBatch as damage:
-            return Mended(written, behind.offset, damage)
-        return Mended(written, behind.offset)
+            return Repaired(written, behind.offset, damage)
+        return Repaired(written, behind.offset)
 
-    def _mended(self, place: Place, mended: Mended) -> None:
-        written, end_offset, damage, _ = mended
-        place.mended_bytes += written
-        self._measures.mended_bytes += written
+    def _repaired(self, place: PendingRepair, repaired: Repaired) -> None:
+        written, end_offset, damage, _ = repaired
+        place.repaired_bytes += written
+        self._measures.repaired_bytes += written
         if end_offset is None:
             self._put_off(place)
         elif damage is not None and damage.offset == end_offset:
@@ -239,20 +239,20 @@ class Repairs:
         if damage is not None:
             self.report(place.stream_id, damage)
 
-    def _go_on(self, place: Place, damage: DamagedBatch) -> None:
-        """The batch behind the mended ones is damaged too: the same place, a little further."""
+    def _go_on(self, place: PendingRepair, damage: DamagedBatch) -> None:
+        """The batch behind the repaired ones is damaged too: the same place, a little further."""
         del self._places[place.key]
         self._answer(place, True)
         place.damage = damage
         self._places.setdefault(place.key, place)
 
-    def _end(self, place: Place, event: str) -> None:
-        logger.info(event, extra={**place.facts(), "bytes": place.mended_bytes})
+    def _end(self, place: PendingRepair, event: str) -> None:
+        logger.info(event, extra={**place.facts(), "bytes": place.repaired_bytes})
         del self._places[place.key]
         self._answer(place, True)
 
-    def _put_off(self, place: Place) -> None:
-        """Nobody can help now, or something before it must be mended first."""
+    def _put_off(self, place: PendingRepair) -> None:
+        """Nobody can help now, or something before it must be repaired first."""
         pause_s = min(AGAIN_S * 2**place.failures, AGAIN_S_MAX)
         place.failures = min(place.failures + 1, 10)
         place.again_at = clock.now() + pause_s
@@ -261,17 +261,17 @@ class Repairs:
             logger.warning("not mended yet", extra=facts)
         self._answer(place, False)
 
-    def _answer(self, place: Place, is_mended: bool) -> None:
+    def _answer(self, place: PendingRepair, is_repaired: bool) -> None:
         waiting, place.waiting = place.waiting, []
         for then in waiting:
-            then(is_mended)
+            then(is_repaired)
 
     # ---- another node's damage
 
     def on_read(self, peer: str, request: RepairRead) -> None:
         """Send what another node lacks, if it is sound here."""
         job = partial(self._copy, request)
-        self._jobs.run(Lane.STREAMS, job, partial(self._copied, peer, request))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._copied, peer, request))
 
     def _copy(self, request: RepairRead) -> bytes | DamagedBatch | None:
         bytes_max = min(request.bytes_max, COPY_BYTES_MAX)

@@ -1,7 +1,7 @@
 """Reads all segments and the checkpoint in the background, slowly, to find damage while other nodes
 can still help.
 
-One small job at a time on the streams lane, so that whoever wants something else from the disk
+One small job at a time on the streams thread, so that whoever wants something else from the disk
 waits for one piece at most. At a damaged place it waits a while for the repair and goes on from
 there. If the repair does not come, it goes on with the next segment: another node that cannot help
 with one place will hardly help with the next.
@@ -21,7 +21,7 @@ from ...storage.folder import checkpoint
 from ...storage.log.verify import VerifyCursor
 from ..disk.work_context import WorkContext
 from ..measures import Measures
-from ..runtime.runtime import Lane
+from ..runtime.runtime import WorkerThread
 
 logger = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ FIRST_S = 10.0
 """From the start to the first round."""
 LATE_S_MAX = 1.0
 """Time lost is made up for, up to this much."""
-MEND_S = 10.0
+REPAIR_S = 10.0
 
 
 class Damages(Protocol):
@@ -82,11 +82,11 @@ class Scrub:
             self._is_at_checkpoint = True
             self._checkpoint.begin()
         if self._is_at_checkpoint:
-            self._jobs.run(Lane.STREAMS, self._checkpoint.step, self._checkpoint_stepped)
+            self._jobs.run(WorkerThread.STREAMS, self._checkpoint.step, self._checkpoint_stepped)
             return
         skips, self._waits_for = self._waits_for, None
         job = partial(self._step, self._streams[-1], self._cursor, skips)
-        self._jobs.run(Lane.STREAMS, job, self._stepped)
+        self._jobs.run(WorkerThread.STREAMS, job, self._stepped)
 
     def _checkpoint_stepped(self, done: Future[checkpoint.SectionPlace | Damaged | None]) -> None:
         self._is_reading = False
@@ -106,7 +106,7 @@ class Scrub:
             self._next_at += self._limits.scrub_pause_s
 
     def _is_waiting(self, now: float) -> bool:
-        """Is the damage found last still being mended? If it was, forget it."""
+        """Is the damage found last still being repaired? If it was, forget it."""
         damage = self._waits_for
         if damage is None:
             return False
@@ -131,7 +131,7 @@ class Scrub:
         found, size = done.result(), 0
         if isinstance(found, DamagedBatch):
             self._waits_for = found
-            self._waits_until = self._next_at + MEND_S
+            self._waits_until = self._next_at + REPAIR_S
             self._cursor = VerifyCursor(found.offset)
             self._damages.report(self._streams[-1], found)
         elif found is not None:
@@ -167,7 +167,7 @@ class CheckpointScrub:
         self._saved = self._measures.checkpoints
 
     def step(self) -> checkpoint.SectionPlace | Damaged | None:
-        """On the streams lane: check the next section."""
+        """On the streams thread: check the next section."""
         try:
             if self._files.exists(self._path):
                 return checkpoint.check_next(self._files, self._path, self._at)

@@ -24,10 +24,10 @@ QUICK_S = 0.002
 _UNSET: Any = object()
 
 
-class Lane(enum.Enum):
-    """A lane is a thread: its jobs run one after the other.
+class WorkerThread(enum.Enum):
+    """A thread is a thread: its jobs run one after the other.
 
-    The write-ahead log has its lane to itself: an append's fsync must not queue behind a
+    The write-ahead log has its thread to itself: an append's fsync must not queue behind a
     checkpoint's.
     """
 
@@ -45,8 +45,10 @@ class Runtime(Protocol):
     def call_at(self, when: float, callback: Callable[[], None], /) -> object:
         """Call back at `when` by `clock.now`, or a little later."""
 
-    def run(self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]) -> None:
-        """Run `job` on the lane's thread, then `done` on the loop; `Future.result` raises what the
+    def run(
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
+    ) -> None:
+        """Run `job` on the worker thread, then `done` on the loop; `Future.result` raises what the
         job raised.
         """
 
@@ -54,9 +56,9 @@ class Runtime(Protocol):
         """May the loop wait for a job that takes about so long?"""
 
     def run_quickly(
-        self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        """Run `job` on the lane's thread and wait for it a moment. If it ends in time, its future
+        """Run `job` on the worker thread and wait for it a moment. If it ends in time, its future
         is returned, and `done` is not called; if not, None is, and `done` is called as by `run`.
         """
 
@@ -129,17 +131,17 @@ class Wait:
         return self._result
 
 
-class LaneThread:
+class SerialExecutor:
     """Runs jobs one after the other and hands each back to the loop.
 
     A job that hangs in the disk cannot keep the process from ending: the thread is a daemon.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, lane: Lane) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, thread: WorkerThread) -> None:
         self._loop = loop
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Callable[[Future[Any]], None]] | None]
         self._jobs = SimpleQueue()
-        self._thread = threading.Thread(target=self._run, name=f"cute-{lane.value}", daemon=True)
+        self._thread = threading.Thread(target=self._run, name=f"cute-{thread.value}", daemon=True)
         self._thread.start()
 
     def submit(self, job: Callable[[], Any], done: Callable[[Future[Any]], None]) -> None:
@@ -175,29 +177,31 @@ class AsyncioRuntime:
         loop = asyncio.get_running_loop()
         self.call_soon: Callable[[Callable[[], None]], object] = loop.call_soon
         self.call_at: Callable[[float, Callable[[], None]], object] = loop.call_at
-        self._lanes = {lane: LaneThread(loop, lane) for lane in Lane}
+        self._threads = {thread: SerialExecutor(loop, thread) for thread in WorkerThread}
 
     def wall_ms(self) -> int:
         return time.time_ns() // 1_000_000
 
-    def run(self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]) -> None:
-        self._lanes[lane].submit(job, done)
+    def run(
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
+    ) -> None:
+        self._threads[thread].submit(job, done)
 
     def may_wait(self, seconds: float) -> bool:
         return seconds < QUICK_S
 
     def run_quickly(
-        self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        return self._lanes[lane].finish(job, done, 2 * QUICK_S)
+        return self._threads[thread].finish(job, done, 2 * QUICK_S)
 
     def token(self) -> str:
         return secrets.token_hex(16)
 
     def close(self) -> None:
         """Wait for the jobs under way and end the threads. Blocks."""
-        for lane in self._lanes.values():
-            lane.close()
+        for thread in self._threads.values():
+            thread.close()
 
 
 def check(done: Future[Any]) -> None:
@@ -214,10 +218,10 @@ class Jobs:
         self._guard = guard
 
     def run(
-        self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None] = check
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None] = check
     ) -> None:
-        """Run `job` on the lane's thread, then `done` on the loop."""
-        self._runtime.run(lane, job, partial(self._guard, done))
+        """Run `job` on the worker thread, then `done` on the loop."""
+        self._runtime.run(thread, job, partial(self._guard, done))
 
     def call_at(self, when: float, step: Callable[[], None]) -> None:
         """Call `step` on the loop at `when` by `clock.now`, or a little later."""

@@ -40,10 +40,10 @@ class Reader(Protocol):
         """
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Run `job` on the streams lane."""
+        """Run `job` on the streams thread."""
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
-        """On the streams lane: the batch that holds `offset`; empty if no file has it. Raises
+        """On the streams thread: the batch that holds `offset`; empty if no file has it. Raises
         OffsetOutOfRange, DamagedBatch.
         """
 

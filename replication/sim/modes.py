@@ -34,7 +34,7 @@ class Mode:
     """What goes wrong, by weight (see `faults/faults.py`)."""
     fault_every_s: float = 1.0
     nodes: int = 3
-    founders: int | None = None
+    initial_members: int | None = None
     """So many of them begin the cluster, all if None; the others wait to be added."""
     delay_s: float = 0.001
     """Mean of the varying part of a one-way delay, on top of `delay_s_min`."""
@@ -87,9 +87,9 @@ class Mode:
             consumers=self.consumers * rng.choice((0, 1, 2)),
             claimers=self.claimers * rng.choice((0, 1)),
             has_operator=self.has_operator and rng.random() < 0.4,
-            is_made_again=self.founders is None and rng.random() < 0.2,
+            is_made_again=self.initial_members is None and rng.random() < 0.2,
             workers=self.workers * rng.choice((0, 1)),
-            is_restored=self.is_restored or (self.founders is None and rng.random() < 0.15),
+            is_restored=self.is_restored or (self.initial_members is None and rng.random() < 0.15),
         )
 
 
@@ -143,7 +143,7 @@ MODES = {
             "members",
             {**MEMBERS, **NETWORK, **PROCESS, "power": 2, "power_all": 1, **OTHER},
             nodes=5,
-            founders=3,
+            initial_members=3,
             fault_every_s=0.5,
             durability_share=0.0,
         ),

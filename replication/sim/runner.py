@@ -258,7 +258,7 @@ class Simulation:
         if sum(node.is_leader for node in members) != 1 or len(processes) != len(members):
             return False
         config = members[0].members.newest
-        if any(member.becomes_voter or not member.incarnation for member in config.members):
+        if any(member.becomes_voter or not member.disk_id for member in config.members):
             return False
         last = {process.core.journal.last_index for process in processes}
         applied = {process.core.applied_index() for process in processes}
@@ -269,7 +269,7 @@ class Simulation:
         synced = all(process.core.synced for process in processes)
         is_settled = last == applied and len(last) == 1 and written and is_raised and synced
         faults = self._faults
-        return is_settled and faults.rot.is_mended() and faults.folder_rot.is_mended()
+        return is_settled and faults.rot.is_repaired() and faults.folder_rot.is_repaired()
 
     def _check_end(self) -> None:
         checks = self._world.checks

@@ -16,10 +16,10 @@ from typing import Any, NamedTuple, TypeAlias
 from ...storage.log.log import LogState
 from ..disk.held import Held
 from ..disk.stream_files import StreamFiles
-from ..peers.fetcher import PIECE_BYTES, Asked, Fetcher, GiveUp, Job, Pause, Steps
+from ..peers.fetcher import PIECE_BYTES, Asked, DiskJob, Fetcher, GiveUp, Pause, Steps
 from ..raft.messages import Message, SnapshotData, SnapshotOffer, SnapshotRead
 from ..runtime import clock
-from ..runtime.runtime import Jobs, Lane
+from ..runtime.runtime import Jobs, WorkerThread
 from ..state.sections import BadCheckpoint, log_states
 from .staging import BadSnapshot, Staging, plan
 
@@ -89,7 +89,7 @@ class Catchup:
     def cancel(self) -> None:
         """Stop fetching: the leader's log has what this node lacks after all."""
         self._fetcher.give_up()
-        self._jobs.run(Lane.STREAMS, self._staging.discard)
+        self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
     def arrived(self, leader: str, message: SnapshotData) -> None:
         """Take a piece in. If there is none, the snapshot is gone: the next offer begins anew."""
@@ -158,7 +158,7 @@ def _written(write: Write, ask: Ask, asked: Asked) -> Steps:
     yield partial(write, ask.position, answer.data)
 
 
-def _unless_bad(job: Job) -> Generator[Job, Any, Any]:
+def _unless_bad(job: DiskJob) -> Generator[DiskJob, Any, Any]:
     """Have a job done that raises BadSnapshot; if it does, the next offer begins anew."""
 
     def judged() -> Any:

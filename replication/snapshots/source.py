@@ -2,9 +2,9 @@
 
 The checkpoint file is kept open while somebody fetches, so that a newer one may take its name, and
 the log keeps everything behind it. Segments only grow; one that was trimmed meanwhile makes the
-follower begin again with a newer snapshot. Damaged bytes are not sent: they are mended, and the
-follower asks again. A damaged segment that compaction has replaced is not mended: a new checkpoint
-names what is in its place.
+follower begin again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the
+follower asks again. A damaged segment that compaction has replaced is not repaired: a new
+checkpoint names what is in its place.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from ...storage.segments.store import Store
 from ..disk.stream_files import StreamFiles
 from ..raft.messages import SnapshotRead
 from ..runtime import clock
-from ..runtime.runtime import Jobs, Lane
+from ..runtime.runtime import Jobs, WorkerThread
 from ..state.sections import meta_of
 
 logger = logging.getLogger(__name__)
@@ -61,7 +61,7 @@ SegmentBytes: TypeAlias = bytes | Rotten | Outdated | None
 
 
 class SegmentSource:
-    """The bytes of segments, for who copies files. Everything blocks, on the streams lane."""
+    """The bytes of segments, for who copies files. Everything blocks, on the streams thread."""
 
     def __init__(self, files: FileSystem, folder: DataFolder, stream_files: StreamFiles) -> None:
         self._files = files
@@ -114,7 +114,7 @@ class SnapshotSource:
         """`on_damaged`: the checkpoint, or what it names, cannot be read any more; another one is
         wanted.
 
-        `on_rotten`: a stream's segment is damaged; it has to be mended.
+        `on_rotten`: a stream's segment is damaged; it has to be repaired.
         """
         self.pinned: Pinned | None = None
         self._files = files
@@ -131,7 +131,7 @@ class SnapshotSource:
         if self.pinned is None and not self._opening:
             self._opening = True
             self._read_at = clock.now()
-            self._jobs.run(Lane.STREAMS, self._open, self._opened)
+            self._jobs.run(WorkerThread.STREAMS, self._open, self._opened)
 
     def _open(self) -> Pinned | None:
         path = checkpoint.path_in(self._folder.path)
@@ -157,7 +157,7 @@ class SnapshotSource:
     def release(self) -> None:
         if self.pinned is not None:
             file, self.pinned = self.pinned.file, None
-            self._jobs.run(Lane.STREAMS, file.close)
+            self._jobs.run(WorkerThread.STREAMS, file.close)
 
     def serve(
         self,
@@ -173,7 +173,7 @@ class SnapshotSource:
             return
         self._read_at = clock.now()
         job = partial(self._read, pinned.file, request)
-        self._jobs.run(Lane.STREAMS, job, partial(self._served, answer))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer))
 
     def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
         length = min(request.length, PIECE_BYTES_MAX)

@@ -60,7 +60,7 @@ class BadSnapshot(StorageError):
 
 
 class Staging:
-    """What was fetched so far. Everything blocks and runs on the streams lane."""
+    """What was fetched so far. Everything blocks and runs on the streams thread."""
 
     def __init__(self, files: FileSystem, folder: DataFolder) -> None:
         self._files = files

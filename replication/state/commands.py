@@ -166,15 +166,15 @@ class Transact(msgspec.Struct, frozen=True, array_like=True, tag=12):
 class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     """Sealed segments, one behind the other, that become one, and what the leader has made of them.
 
-    Every node makes the same of the same segments and mask. Size, records and digests are there to
-    compare.
+    Every node makes the same of the same segments and bitmap. Size, records and digests are there
+    to compare.
     """
 
     inputs: Annotated[list[SegmentName], Meta(min_length=1)]
     end_offset: Number
     """Where the last of them ends."""
-    mask: bytes
-    """Which of their records stay, packed by `storage.compaction.mask`."""
+    bitmap: bytes = msgspec.field(name="mask")  # as dumps name it
+    """Which of their records stay, packed by `storage.compaction.bitmap`."""
     size_bytes: Annotated[int, Meta(ge=BATCH_HEADER_SIZE, le=POSITION_MAX)]
     records: Number
     digest: Digest

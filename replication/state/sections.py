@@ -1,7 +1,7 @@
 """The state machine as a checkpoint keeps it.
 
 A snapshot is taken on the loop, in an instant, by copying references; it is packed on the streams
-lane in small pieces, because packing holds Python's lock and the loop must not wait for it.
+thread in small pieces, because packing holds Python's lock and the loop must not wait for it.
 Together with the logs' durable lengths it is one atomic unit: state and applied index can never
 disagree.
 """

@@ -24,7 +24,7 @@ was sent like that. It is no damage, and nobody stumbles over it: each record of
 as one without key and value, whose header `cute-unreadable` names the reason. Kafka's readers get
 the bytes that came.
 
-`kafka_batch.py` is the way back, and `node/requests/kafka_appends.py` shows how all is used.
+`kafka_batch.py` is the way back, and `node/requests/writes/kafka_appends.py` shows how all is used.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The batch rewriter makes batches without the records that compaction takes away.
 
-What is left stays at the offsets it had. A mask (`mask.py`) says what that is. Equal batches and an
-equal mask give equal bytes, whoever does it:
+What is left stays at the offsets it had. A bitmap (`bitmap.py`) says what that is. Equal batches
+and an equal bitmap give equal bytes, whoever does it:
 
 - Every offset of the input is covered by one batch of the output.
 - What a reader sees of a record that is kept does not change: its timestamp becomes the record's
@@ -49,14 +49,14 @@ class BatchRewriter:
         """The newest that something of the range came from."""
         self._timestamp = 0
 
-    def add(self, batch: Batch, mask: Buffer) -> Iterator[Batch]:
-        """Take the next batch; `mask` has a byte for each of its records."""
+    def add(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
+        """Take the next batch; `bitmap` has a byte for each of its records."""
         assert batch.base_offset == self._end_offset
-        assert len(mask) == batch.count
-        if batch.codec == CODEC_KAFKA and 1 in mask:
-            yield from self._keep_kafka(batch, mask)
+        assert len(bitmap) == batch.count
+        if batch.codec == CODEC_KAFKA and 1 in bitmap:
+            yield from self._keep_kafka(batch, bitmap)
             return
-        is_whole = batch.count > 0 and 0 not in mask
+        is_whole = batch.count > 0 and 0 not in bitmap
         if is_whole and (batch.size >= PASSED_BYTES_MIN or batch.codec != CODEC_NONE):
             yield from self._close(batch.base_offset)
             self.count += batch.count
@@ -65,18 +65,18 @@ class BatchRewriter:
             yield self._out(rechained(batch, self.chain))
             self._base_offset = self._end_offset = batch.next_offset
             return
-        if 1 in mask:
+        if 1 in bitmap:
             offsets, rows = batch.rows()
-            for offset, row, is_kept in zip(offsets, rows, mask, strict=True):
+            for offset, row, is_kept in zip(offsets, rows, bitmap, strict=True):
                 if is_kept:
                     yield from self._take(offset, row, batch)
         self._note(batch)
         self._end_offset = batch.next_offset
 
-    def _keep_kafka(self, batch: Batch, mask: Buffer) -> Iterator[Batch]:
+    def _keep_kafka(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
         if self._rows:
             yield from self._close(batch.base_offset)
-        out = kept_of(batch, mask, self._base_offset, self.chain)
+        out = kept_of(batch, bitmap, self._base_offset, self.chain)
         self.count += out.count
         if self.first_offset is None:
             self.first_offset = next(out.records_from(out.base_offset, few=True)).offset

@@ -7,7 +7,7 @@ and every node makes the same segments.
 from __future__ import annotations
 
 from ..log.log import Log
-from .mask import MaskReader
+from .bitmap import BitmapReader
 from .merge import Merge, swap
 from .planner import PlannedMerge, Planner
 
@@ -55,10 +55,10 @@ Log.compact = compact
 
 
 def _merge(log: Log, planned: PlannedMerge) -> None:
-    merge, mask = Merge(log, planned.run), MaskReader(planned.mask)
+    merge, bitmap = Merge(log, planned.run), BitmapReader(planned.bitmap)
     try:
         while merge.made is None:
-            merge.step(_PIECE_BYTES, mask)
+            merge.step(_PIECE_BYTES, bitmap)
     except BaseException:
         merge.abandon()
         raise

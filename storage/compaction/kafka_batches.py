@@ -16,7 +16,7 @@ from ..batches.codec import CODEC_KAFKA
 from ..batches.compression import cramjam, lz4, zstd
 from ..batches.kafka import build_kafka_batch, kept_kafka_batch, records_in
 from ..filesystem import Buffer
-from .mask import WrongMask
+from .bitmap import WrongBitmap
 
 
 def _gzip(plain: bytes) -> bytes:
@@ -35,18 +35,18 @@ _PACK: Final[Mapping[int, Callable[[bytes], bytes]]] = MappingProxyType(
 )
 
 
-def kept_of(batch: Batch, mask: Buffer, base_offset: int, chain: bytes) -> Batch:
-    """Return a Kafka batch with those records for which `mask` has a 1, one at least.
+def kept_of(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Batch:
+    """Return a Kafka batch with those records for which `bitmap` has a 1, one at least.
 
     It begins at `base_offset`, and so covers the hole in front of it, if there is one. Raises
-    WrongMask if a part is to stay of a batch that nobody can read.
+    WrongBitmap if a part is to stay of a batch that nobody can read.
     """
     hole = batch.base_offset - base_offset
-    body = _body(batch.body, mask, hole)
+    body = _body(batch.body, bitmap, hole)
     return build_batch(
         body,
         codec=CODEC_KAFKA,
-        count=sum(mask),
+        count=sum(bitmap),
         span=batch.span + hole,
         base_offset=base_offset,
         timestamp=batch.timestamp,
@@ -57,18 +57,18 @@ def kept_of(batch: Batch, mask: Buffer, base_offset: int, chain: bytes) -> Batch
     )
 
 
-def _body(body: Buffer, mask: Buffer, hole: int) -> bytes:
+def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
     batch = kept_kafka_batch(body)
     base_offset = batch.base_offset + hole
-    if 0 not in mask:
+    if 0 not in bitmap:
         return b"".join((base_offset.to_bytes(8, "big"), memoryview(body)[8:]))
     records = records_in(batch, BODY_BYTES_MAX)
     if records is None:
-        raise WrongMask("a part of what cannot be read is to stay")
-    kept = b"".join(record for record, stays in zip(records, mask, strict=True) if stays)
+        raise WrongBitmap("a part of what cannot be read is to stay")
+    kept = b"".join(record for record, stays in zip(records, bitmap, strict=True) if stays)
     return build_kafka_batch(
         _PACK[batch.compression](kept),
-        count=sum(mask),
+        count=sum(bitmap),
         last_offset_delta=batch.last_offset_delta,
         base_timestamp=batch.base_timestamp,
         max_timestamp=batch.max_timestamp,

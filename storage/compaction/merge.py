@@ -67,12 +67,12 @@ class Merge:
         self._rewriter: BatchRewriter | None = None
         self._writer = log.new_segment(SegmentName(run.base_offset, run.generation))
 
-    def step(self, bytes_max: int, mask: Callable[[Batch], Buffer]) -> int:
+    def step(self, bytes_max: int, bitmap: Callable[[Batch], Buffer]) -> int:
         """Go on with the next batches, and return how many bytes these are; the last step also
-        sets `made`. `mask` says which records of a batch stay.
+        sets `made`. `bitmap` says which records of a batch stay.
 
-        Raises DamagedBatch (begin anew when it is mended), OffsetOutOfRange if the run was trimmed
-        away, OSError.
+        Raises DamagedBatch (begin anew when it is repaired), OffsetOutOfRange if the run was
+        trimmed away, OSError.
         """
         assert self.made is None
         assert self._cursor.swaps == self._log.swaps
@@ -83,7 +83,7 @@ class Merge:
         self.records_before += sum(batch.count for batch in batches)
         if self._rewriter is None:
             self._rewriter = BatchRewriter(self.run.base_offset, batches[0].chain)
-        written = [out for batch in batches for out in self._rewriter.add(batch, mask(batch))]
+        written = [out for batch in batches for out in self._rewriter.add(batch, bitmap(batch))]
         is_last = self._cursor.offset == end_offset
         if is_last:
             written += self._rewriter.finish()

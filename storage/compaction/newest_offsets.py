@@ -44,8 +44,8 @@ class NewestOffsets:
             known[key] = offset
         return True
 
-    def mask(self, batch: Batch, tombstones_below: int) -> bytes:
-        """Return which records of a batch stay: see `mask.py`.
+    def bitmap(self, batch: Batch, tombstones_below: int) -> bytes:
+        """Return which records of a batch stay: see `bitmap.py`.
 
         A record goes if its key has a newer one in the range. So does a tombstone below
         `tombstones_below`. A record without a key stays for ever.

@@ -2,8 +2,8 @@
 
 1. It *scans* what is new since the last compaction: where is the newest record of each key?
 2. It *judges* the segments from the first on: which records have a newer one? Neighbours that will
-   fit into one segment make a run, and a mask says which of their records stay.
-3. `Merge` makes a new segment of each run by that mask, and decides nothing any more.
+   fit into one segment make a run, and a bitmap says which of their records stay.
+3. `Merge` makes a new segment of each run by that bitmap, and decides nothing any more.
 
 Runs come in the order of the log, so a tombstone goes in a run behind those that held older records
 of its key, or in the same one. Not before the next compaction, though: see `Planner`.
@@ -17,7 +17,7 @@ from ..log.log import Log
 from ..log.sealed_segments import SealedSegment
 from ..log.verify import VerifyCursor, read_verified
 from ..segments.offset_index import RELATIVE_OFFSET_MAX
-from .mask import MASK_RECORDS_MAX
+from .bitmap import BITMAP_RECORDS_MAX
 from .merge import Run
 from .newest_offsets import NewestOffsets
 
@@ -28,20 +28,20 @@ class JudgedSegment(NamedTuple):
     """One segment, and what is to become of it."""
 
     segment: SealedSegment
-    mask: bytes
+    bitmap: bytes
     size_bytes: int
     """About what is left of it."""
 
     @property
     def loses(self) -> bool:
-        return 0 in self.mask
+        return 0 in self.bitmap
 
 
 class PlannedMerge(NamedTuple):
-    """A run of segments that is to become one, and the mask of its records."""
+    """A run of segments that is to become one, and the bitmap of its records."""
 
     segments: list[SealedSegment]
-    mask: bytes
+    bitmap: bytes
 
     @property
     def run(self) -> Run:
@@ -76,7 +76,7 @@ class Planner:
         self._newest = NewestOffsets(cleaned_until, keys_max)
         self._cursor = VerifyCursor(max(cleaned_until, log.first_offset), swaps=log.swaps)
         self._judging: SealedSegment | None = None
-        self._mask = bytearray()
+        self._bitmap = bytearray()
         self._size = 0
         self._judged_until = 0
         self._open: list[JudgedSegment] = []
@@ -114,18 +114,18 @@ class Planner:
             return 0, None
         self._cursor, batches = read_verified(self._log, self._cursor, bytes_max, end=end_offset)
         for batch in batches:
-            mask = self._newest.mask(batch, self._tombstones_below)
-            self._mask += mask
-            self._size += batch.size * mask.count(1) // max(1, batch.count)
+            bitmap = self._newest.bitmap(batch, self._tombstones_below)
+            self._bitmap += bitmap
+            self._size += batch.size * bitmap.count(1) // max(1, batch.count)
         size = sum(batch.size for batch in batches)
-        if len(self._mask) > MASK_RECORDS_MAX:
+        if len(self._bitmap) > BITMAP_RECORDS_MAX:
             # No pass gets beyond a segment of so many records.
             self.below = min(self.below, segment.base_offset)
             self._judging = None
             return size, None
         if self._cursor.offset < end_offset:
             return size, None
-        judged = JudgedSegment(segment, bytes(self._mask), self._size)
+        judged = JudgedSegment(segment, bytes(self._bitmap), self._size)
         self._judging, self._judged_until = None, end_offset
         return size, self._add(judged)
 
@@ -135,7 +135,7 @@ class Planner:
             if segment.base_offset >= max(self._judged_until, self._log.first_offset):
                 if segment.base_offset >= self.below:
                     return False
-                self._judging, self._mask, self._size = segment, bytearray(), 0
+                self._judging, self._bitmap, self._size = segment, bytearray(), 0
                 self._cursor = VerifyCursor(segment.base_offset, swaps=self._log.swaps)
                 return True
         return False
@@ -155,7 +155,7 @@ class Planner:
         first, last = together[0].segment, judged.segment
         return (
             sum(each.size_bytes for each in together) <= self._segment_bytes_max
-            and sum(len(each.mask) for each in together) <= MASK_RECORDS_MAX
+            and sum(len(each.bitmap) for each in together) <= BITMAP_RECORDS_MAX
             and len(together) <= RUN_SEGMENTS_MAX
             and last.next_offset - first.base_offset <= RELATIVE_OFFSET_MAX
             and (len(together) == 1 or self._open[-1].segment.next_offset == last.base_offset)
@@ -169,5 +169,5 @@ class Planner:
         merges = len(sizes) > 1 and 2 * max(sizes) <= sum(sizes)
         if not merges and not any(each.loses for each in together):
             return None
-        mask = b"".join(each.mask for each in together)
-        return PlannedMerge([each.segment for each in together], mask)
+        bitmap = b"".join(each.bitmap for each in together)
+        return PlannedMerge([each.segment for each in together], bitmap)

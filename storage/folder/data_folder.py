@@ -9,7 +9,7 @@
     *.damaged    what was set aside; removed once the data was fetched anew
 
 A folder with another format or of another node, or with data and without those marks, is refused: a
-node under another name would vote twice, and another format would read as nonsense. The incarnation
+node under another name would vote twice, and another format would read as nonsense. The disk id
 is drawn when the folder is made, and again when its data is set aside: a node that lost what it had
 promised is told from the one that promised.
 """
@@ -83,9 +83,11 @@ class DataFolder:
         return self._mark.id
 
     @property
-    def incarnation(self) -> str:
+    def disk_id(self) -> str:
         """Random; tells this folder's data from all that this node or another one ever had."""
-        return self._mark.incarnation
+        return self._mark.disk_id
+
+    incarnation = disk_id  # its name in 0.1.0 and 0.2.0
 
     @property
     def cluster_id(self) -> str | None:
@@ -154,7 +156,7 @@ class DataFolder:
 def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
     """Move the damaged data in the folder out of the way, for a node that begins anew.
 
-    From the first step on the folder has another incarnation: nobody takes the node for the one
+    From the first step on the folder has another disk_id: nobody takes the node for the one
     that had the data. Nothing is lost: `*.damaged` stays until the node has fetched everything.
     Blocks; raises FolderLocked, WrongFormat, OSError.
     """
@@ -163,7 +165,7 @@ def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
     try:
         mark = NodeMark(
             id=node_id,
-            incarnation=_new_incarnation(),
+            disk_id=_new_disk_id(),
             cluster_id=_cluster_id(files, path, node_id),
             is_moving=True,
             is_repairing=True,
@@ -175,7 +177,7 @@ def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
     DataFolder.open(path, node_id, files).close()
 
 
-def _new_incarnation() -> str:
+def _new_disk_id() -> str:
     return secrets.token_hex(8)
 
 
@@ -190,7 +192,7 @@ def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
     """Compare the folder's marks; write them, the format last, if it holds nothing else."""
     if not files.exists(f"{path}/{FORMAT_NAME}"):
         _check_empty(files, path)
-        mark = NodeMark(id=node_id, incarnation=_new_incarnation())
+        mark = NodeMark(id=node_id, disk_id=_new_disk_id())
         _write_mark(files, path, mark)
         _write(files, f"{path}/{FORMAT_NAME}", FORMAT_TEXT)
         return mark

@@ -3,7 +3,7 @@
     {"format": 1, "id": …, "incarnation": …, …}    one line of JSON
     1a2b3c4d                                        its CRC-32C, in hexadecimal
 
-Small enough to be read by people, and checked all the same: an incarnation with a changed digit
+Small enough to be read by people, and checked all the same: a disk id with a changed digit
 would be another voter.
 """
 
@@ -18,7 +18,7 @@ MARK_BYTES_MAX = 4096
 
 class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     id: str
-    incarnation: str
+    disk_id: str = msgspec.field(name="incarnation")  # its name in files
     """Random; tells this folder's data from what the node had before."""
     cluster_id: str | None = None
     """The cluster this node belongs to, once that is known."""

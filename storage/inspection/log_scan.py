@@ -50,17 +50,17 @@ class LogScan:
         base_offset: int,
         parts: Sequence[FilePart],
         *,
-        vouched: int,
+        known_durable: int,
         seam: Compacted | None = None,
     ) -> Iterator[PlacedBatch | Finding]:
         """Yield the batches of the next segment, up to the first that is bad.
 
-        What is bad at a position below `vouched` is damage, behind that what a crash leaves. Of a
-        segment that compaction made, `seam` says what the batch behind it carries.
+        What is bad at a position below `known_durable` is damage, behind that what a crash leaves.
+        Of a segment that compaction made, `seam` says what the batch behind it carries.
         """
         if self.next_offset not in (None, base_offset):
             reason = f"the segment begins where offset {self.next_offset} is due"
-            yield self._lost(parts[0].path, 0, reason, is_damage=vouched > 0)
+            yield self._lost(parts[0].path, 0, reason, is_damage=known_durable > 0)
         if self.next_offset is None:
             self.digest = CHAIN_START if base_offset == 0 else None
         self.next_offset = base_offset
@@ -68,14 +68,14 @@ class LogScan:
             try:
                 yield from self._part(part)
             except CorruptBatch as error:
-                is_damage = part.start + error.position < vouched
+                is_damage = part.start + error.position < known_durable
                 yield self._lost(part.path, error.position, error.reason, is_damage=is_damage)
                 return
         if seam is None:
             return
         if self.digest != seam.digest:
             reason = "its last batch is not what compaction made"
-            yield self._lost(parts[-1].path, parts[-1].start, reason, is_damage=vouched > 0)
+            yield self._lost(parts[-1].path, parts[-1].start, reason, is_damage=known_durable > 0)
         else:
             self.digest = seam.bridge
 
@@ -94,7 +94,9 @@ class LogScan:
         if not self._files.exists(part.path):
             raise CorruptBatch(part.path, 0, f"the file is missing; it should have {length} bytes")
         file = self._files.open(part.path)
-        store = Store(part.path, file, min(file.size(), length), is_dirty=False, is_vouched=True)
+        store = Store(
+            part.path, file, min(file.size(), length), is_dirty=False, is_known_durable=True
+        )
         try:
             position = 0
             for batches in store.scan(0, _CHUNK_BYTES):

@@ -85,7 +85,7 @@ class WalScan:
             position = segment.header_end
             replay = Replay(file, segment, self.image, behind)
             for taken in replay.frames():
-                for frame in _singly(taken, replay.vouched):
+                for frame in _singly(taken, replay.known_durable):
                     size = frame_size(len(frame.payload))
                     yield PlacedFrame(segment.path, position, size, frame)
                     position += size
@@ -104,10 +104,10 @@ class WalScan:
             file.close()
 
 
-def _singly(taken: list[Entry] | WalFrame, vouched: int) -> list[WalFrame]:
+def _singly(taken: list[Entry] | WalFrame, known_durable: int) -> list[WalFrame]:
     if isinstance(taken, WalFrame):
         return [taken]
     return [
-        WalFrame(FrameKind.ENTRY, entry.index, entry.term, vouched, entry.payload)
+        WalFrame(FrameKind.ENTRY, entry.index, entry.term, known_durable, entry.payload)
         for entry in taken
     ]

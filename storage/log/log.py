@@ -84,8 +84,8 @@ class Log:
         With `vouched`, the state an earlier `sync` returned, the log is exactly that: segments it
         does not list are removed, longer files cut, and Damaged is raised if one is missing or
         shorter, or if its last batch cannot be read. With `on_damage`, which is told, such a log is
-        opened all the same, to be mended: missing bytes are damaged ones, and the newest batch may
-        be unknown until the next. Reads no more than the end of the last segment.
+        opened all the same, to be repaired: missing bytes are damaged ones, and the newest batch
+        may be unknown until the next. Reads no more than the end of the last segment.
 
         Without, the log is what the files hold: it begins where its first segment does, a trim into
         the middle of that one is forgotten; the last segment is walked, a torn tail is cut, and
@@ -98,11 +98,11 @@ class Log:
         log = cls(folder, config, files, IdleSegments() if idle is None else idle)
         try:
             segments = log._segments
-            log_opening.prepare_folder(segments, is_vouched=bool(vouched and vouched.segments))
+            log_opening.prepare_folder(segments, is_durable=bool(vouched and vouched.segments))
             log.log_start_offset, log.log_end_offset = (
                 log_opening.find(segments)
                 if vouched is None
-                else log_opening.take_vouched(segments, vouched, on_damage)
+                else log_opening.take_known_durable(segments, vouched, on_damage)
             )
             newest = segments.newest()
             if newest is not None:
@@ -289,7 +289,7 @@ class Log:
         if not batches or batches[0].base_offset != offset:
             raise BadCopy(f"no batch of offset {offset}")
         chain, digest = self.chain.at_segment(segment.base_offset), self.chain.last_digest(segment)
-        written = segment.mend(batches, chain, digest)
+        written = segment.repair(batches, chain, digest)
         with self._writing():
             segment.sync()
             segment.settle()

@@ -13,22 +13,22 @@ from ..errors import DamagedBatch
 from ..segments.names import remove_new, segment_names
 from ..segments.offset_index import POSITION_MAX
 from ..segments.segment import Segment
-from .recovery import cut_to_vouched, recover_last, stored_sizes, without_replaced
+from .recovery import cut_to_known_durable, recover_last, stored_sizes, without_replaced
 from .segment_list import SegmentList
 from .state import LogState
 
 OnDamage: TypeAlias = Callable[[DamagedBatch], None]
 
-_VOUCHED_UNSYNCED_MAX = 8
+_CHECKPOINTED_UNSYNCED_MAX = 8
 
 
-def prepare_folder(segments: SegmentList, *, is_vouched: bool) -> None:
+def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
     """Make the folder if it is missing; drop what an earlier process was about to make."""
     files, folder = segments.files, segments.folder
     if not files.exists(folder):
         files.make_folder(folder)
     remove_new(files, folder, files.listdir(folder))
-    if not is_vouched:
+    if not is_durable:
         # An earlier process may have made it, and ended before its name was durable.
         segments.unsynced_folders.append(posixpath.dirname(folder) or ".")
 
@@ -49,18 +49,18 @@ def find(segments: SegmentList) -> tuple[int, int]:
     return names[0].base_offset, segments.active.next_offset
 
 
-def take_vouched(
-    segments: SegmentList, vouched: LogState, on_damage: OnDamage | None
+def take_known_durable(
+    segments: SegmentList, known_durable: LogState, on_damage: OnDamage | None
 ) -> tuple[int, int]:
-    """Take what `vouched` lists, and remove all else; return where the log begins and ends.
+    """Take what `known_durable` lists, and remove all else; return where the log begins and ends.
 
     Raises Damaged; with `on_damage` a file that lacks bytes is filled up, and where its damage
     begins is told.
     """
-    segments.unsynced_max = _VOUCHED_UNSYNCED_MAX
-    files, folder, names = segments.files, segments.folder, vouched.names()
-    named = [(name, size) for name, (_, size) in zip(names, vouched.segments, strict=True)]
-    filled = cut_to_vouched(files, folder, named, fills=on_damage is not None)
+    segments.unsynced_max = _CHECKPOINTED_UNSYNCED_MAX
+    files, folder, names = segments.files, segments.folder, known_durable.names()
+    named = [(name, size) for name, (_, size) in zip(names, known_durable.segments, strict=True)]
+    filled = cut_to_known_durable(files, folder, named, fills=on_damage is not None)
     if any(size == 0 for _, size in named):
         # A snapshot brings no file for an empty one. An earlier process may have made it, and ended
         # before its name was durable.
@@ -72,17 +72,17 @@ def take_vouched(
             folder,
             names[-1],
             segments.interval_bytes,
-            next_offset=vouched.log_end_offset,
+            next_offset=known_durable.log_end_offset,
             tolerates_damage=True,
         )
-        seams = {each.base_offset: each for each in vouched.compacted}
-        sealed = vouched.segments[:-1]
+        seams = {each.base_offset: each for each in known_durable.compacted}
+        sealed = known_durable.segments[:-1]
         segments.note_sealed(names[:-1], sealed, names[-1].base_offset, seams)
     if on_damage is not None:
         for base_offset in filled:
-            if base_offset < vouched.log_end_offset:
+            if base_offset < known_durable.log_end_offset:
                 _report(segments.holding(base_offset), on_damage)
-    return vouched.log_start_offset, vouched.log_end_offset
+    return known_durable.log_start_offset, known_durable.log_end_offset
 
 
 def _report(segment: Segment, on_damage: OnDamage) -> None:

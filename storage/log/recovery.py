@@ -1,8 +1,9 @@
 """Recovery of a log decides what its files hold, when it is opened, and cuts a torn tail.
 
-Two ways. With a checkpoint's word (`cut_to_vouched`) everything behind that word is dropped and
-nothing before it may be missing. Without (`recover_last`) only the last segment can be torn, since
-a stand-alone log syncs a segment before it begins the next one; it is walked from its beginning.
+Two ways. With a checkpoint's word (`cut_to_known_durable`) everything behind that word is dropped
+and nothing before it may be missing. Without (`recover_last`) only the last segment can be torn,
+since a stand-alone log syncs a segment before it begins the next one; it is walked from its
+beginning.
 
 There, a bad batch with nothing good behind it is a torn tail: never synced, never promised, cut. A
 bad batch with a good one behind it is damage: nothing is cut. The good one is searched for byte by
@@ -85,7 +86,7 @@ def _walked(store: Store, name: SegmentName, start: IndexEntry, interval: int) -
     return walk.next_offset
 
 
-def cut_to_vouched(
+def cut_to_known_durable(
     files: FileSystem,
     folder: str,
     segments: Sequence[tuple[SegmentName, int]],

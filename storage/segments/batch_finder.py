@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 class BatchFinder:
-    """Finds batches in the store of one segment, and mends its index."""
+    """Finds batches in the store of one segment, and repairs its index."""
 
     def __init__(self, store: Store, index: OffsetIndex, base_offset: int, interval: int) -> None:
         self._store = store

@@ -15,9 +15,9 @@ from ..batches.batch import CHAIN_START, Batch, without_rest
 from ..errors import BadCopy, CorruptBatch, DamagedBatch
 from ..filesystem import FileSystem
 from .batch_finder import BatchFinder
-from .mending import DamagedRange, differing
 from .names import SegmentName, index_path, store_path, time_index_path
 from .offset_index import START, IndexEntry, OffsetIndex
+from .repair import DamagedRange, differing
 from .store import Store
 from .time_search import TimeSearch
 from .walk import Walk
@@ -183,14 +183,14 @@ class Segment:
         position, _ = self._finder.locate(offset)
         return self._damaged(position, reason, offset)
 
-    def mend(
+    def repair(
         self, batches: Sequence[Batch], chain: bytes | None, digest: bytes | None = None
     ) -> int:
         """Write copies of batches over damaged ones, and return how many bytes were not the same.
 
         `chain` is what the first batch of this segment carries, `digest` that of its last batch;
         None if that is unknown. `sync` makes it durable. Raises BadCopy, or DamagedBatch if
-        something before them must be mended first or the disk refuses; nothing is worse then than
+        something before them must be repaired first or the disk refuses; nothing is worse then than
         it was.
         """
         try:
@@ -210,7 +210,7 @@ class Segment:
         return written
 
     def settle(self) -> None:
-        """After mending: find the end, if it was unknown, and complete the index."""
+        """After repairing: find the end, if it was unknown, and complete the index."""
         if self.damage is None:
             return
         try:

@@ -22,21 +22,21 @@ class Store:
     """One file of batches. `size` is how far it counts; bytes behind that are not looked at."""
 
     def __init__(
-        self, path: str, file: File, size: int, *, is_dirty: bool, is_vouched: bool
+        self, path: str, file: File, size: int, *, is_dirty: bool, is_known_durable: bool
     ) -> None:
         self.path = path
         self.size = size
         self._file = file
         self._is_dirty = is_dirty
         self._synced_size = size
-        self._doubtful_size = 0 if is_vouched else size
+        self._doubtful_size = 0 if is_known_durable else size
         """So much from the beginning can be read, but perhaps an fsync of it failed."""
-        self._is_vouched = is_vouched
+        self._is_known_durable = is_known_durable
         """All of it was written for sure, so what cannot be read is damage, and no torn tail."""
 
     @classmethod
     def create(cls, files: FileSystem, path: str) -> Store:
-        return cls(path, files.open(path, create=True), 0, is_dirty=True, is_vouched=True)
+        return cls(path, files.open(path, create=True), 0, is_dirty=True, is_known_durable=True)
 
     @classmethod
     def open(cls, files: FileSystem, path: str, *, is_durable: bool) -> Store:
@@ -46,7 +46,7 @@ class Store:
         that only the page cache holds, perhaps for clean: the first `sync` writes them again.
         """
         file = files.open(path)
-        return cls(path, file, file.size(), is_dirty=not is_durable, is_vouched=is_durable)
+        return cls(path, file, file.size(), is_dirty=not is_durable, is_known_durable=is_durable)
 
     def append(self, buffers: Sequence[Buffer]) -> None:
         self._is_dirty = True
@@ -73,7 +73,7 @@ class Store:
         Blocks that the disk cannot read any more count as zeros: the checksum says what they hit.
         """
         length = max(0, min(length, self.size - position))
-        if self._is_vouched:
+        if self._is_known_durable:
             return read_around_bad_blocks(self._file.read_at, position, length)
         return self._file.read_at(position, length)
 

@@ -10,7 +10,7 @@
                               RESET, SEGMENT: that of the log's last entry
     24        8     term      ENTRY, RESET, SEGMENT: the term at that index;
                               HARD_STATE: the current term
-    32        8     vouched   length of this file known durable when the frame was written
+    32        8     known_durable   length of this file known durable when the frame was written
     40        size  payload   ENTRY: the command; SEGMENT: the header;
                               HARD_STATE: the vote in UTF-8, empty if there is none
                     padding   zeros up to a multiple of 8; nothing covers them, nothing reads them
@@ -76,7 +76,7 @@ class WalFrame:
     kind: int
     index: int
     term: int
-    vouched: int
+    known_durable: int
     payload: bytes
 
 
@@ -95,16 +95,16 @@ def frame_size(payload_bytes: int) -> int:
 class WalFrameEncoder:
     """Collects the frames of one write to the file whose seed is `seed`, `position` bytes in."""
 
-    def __init__(self, seed: int, *, position: int, vouched: int) -> None:
+    def __init__(self, seed: int, *, position: int, known_durable: int) -> None:
         self.position = position
         self._seed = seed
-        self._vouched = vouched
+        self._known_durable = known_durable
         self._start = position
         self._parts: list[bytes] = []
 
     def add(self, kind: FrameKind, index: int, term: int, payload: bytes = b"") -> None:
         size = len(payload)
-        unsummed = _UNSUMMED.pack(size, self._seed, kind, index, term, self._vouched)
+        unsummed = _UNSUMMED.pack(size, self._seed, kind, index, term, self._known_durable)
         crc = _CRC.pack(crc32c(payload, crc32c(unsummed)))
         self._parts += (crc, unsummed, payload, _PADDING[size & 7])
         self.position += frame_size(size)
@@ -114,7 +114,7 @@ class WalFrameEncoder:
 
         Does what `add` does, without a call per entry.
         """
-        seed, vouched, position = self._seed, self._vouched, self.position
+        seed, known_durable, position = self._seed, self._known_durable, self.position
         append = self._parts.append
         pack, pack_crc, kind = _UNSUMMED.pack, _CRC.pack, int(FrameKind.ENTRY)
         locations: list[Location] = []
@@ -124,7 +124,7 @@ class WalFrameEncoder:
                 locations.append(Location(index, position))
                 next_location = position + LOCATION_BYTES
             size = len(payload)
-            unsummed = pack(size, seed, kind, index, term, vouched)
+            unsummed = pack(size, seed, kind, index, term, known_durable)
             append(pack_crc(crc32c(payload, crc32c(unsummed))))
             append(unsummed)
             append(payload)
@@ -155,7 +155,7 @@ class WalFrameReader:
         self, file: File, seed: int, *, position: int, window_bytes: int = _WINDOW_BYTES
     ) -> None:
         self.position = position
-        self.vouched = position
+        self.known_durable = position
         """So much of the file was durable, by the word of the newest frame read."""
         self._file = file
         self._seed = seed
@@ -168,7 +168,7 @@ class WalFrameReader:
         start = self._place(FRAME_HEADER_SIZE)
         if start is None:
             return None
-        crc, size, seed, kind, index, term, vouched = _HEADER.unpack_from(self._window, start)
+        crc, size, seed, kind, index, term, known_durable = _HEADER.unpack_from(self._window, start)
         if seed != self._seed or not seed or size > PAYLOAD_BYTES_MAX or kind not in _KINDS:
             return None
         length = frame_size(size)
@@ -179,8 +179,10 @@ class WalFrameReader:
         if crc32c(memoryview(self._window)[start + _CRC.size : end]) != crc:
             return None
         self.position += length
-        self.vouched = vouched
-        return WalFrame(kind, index, term, vouched, self._window[start + FRAME_HEADER_SIZE : end])
+        self.known_durable = known_durable
+        return WalFrame(
+            kind, index, term, known_durable, self._window[start + FRAME_HEADER_SIZE : end]
+        )
 
     def next_entries(self, index: int) -> tuple[list[Entry], list[Location]]:
         """Return the entries `index`, `index + 1` … of one term that begin at `position`.
@@ -197,7 +199,7 @@ class WalFrameReader:
         view, unpack = memoryview(window), _HEADER.unpack_from
         next_location, run_term = start, None
         while start + FRAME_HEADER_SIZE <= len(window):
-            crc, size, seed, kind, found, term, vouched = unpack(window, start)
+            crc, size, seed, kind, found, term, known_durable = unpack(window, start)
             end = start + FRAME_HEADER_SIZE + size
             behind = start + ((size + FRAME_HEADER_SIZE + 7) & ~7)
             if kind != entry_kind or found != index or seed != seed_here or behind > len(window):
@@ -211,7 +213,7 @@ class WalFrameReader:
                 next_location = start + LOCATION_BYTES
             entries.append(Entry(window[start + FRAME_HEADER_SIZE : end], index, term))
             run_term = term
-            self.vouched = vouched
+            self.known_durable = known_durable
             index += 1
             start = behind
         self.position = self._window_position + start
@@ -229,7 +231,7 @@ class WalFrameReader:
         return 0 if length <= len(self._window) else None
 
 
-def find_voucher(file: File, seed: int, position: int, size: int) -> int | None:
+def find_durable_mark(file: File, seed: int, position: int, size: int) -> int | None:
     """Return the position of a frame behind `position` that calls the byte at `position` durable.
 
     Such a frame makes a bad one at `position` rot; without it, a write was torn there.
@@ -243,7 +245,7 @@ def find_voucher(file: File, seed: int, position: int, size: int) -> int | None:
             candidate = window_position + hit - _SEED_POSITION
             if candidate > position and candidate % 8 == 0:
                 frame = WalFrameReader(file, seed, position=candidate, window_bytes=0).next()
-                if frame is not None and position < frame.vouched <= candidate:
+                if frame is not None and position < frame.known_durable <= candidate:
                     return candidate
             hit = window.find(wanted, hit + 1)
         window_position += _WINDOW_BYTES

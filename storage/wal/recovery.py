@@ -86,7 +86,7 @@ class Recovery:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
                 _logger.info("cut the end of the write-ahead log", extra=facts)
-            write_again(file, replay.vouched, position)
+            write_again(file, replay.known_durable, position)
             file.sync()
             self._files.sync_folder(self._folder)
         except BaseException:

@@ -17,7 +17,15 @@ from dataclasses import dataclass
 
 from ..errors import Damaged
 from ..filesystem import File, FileSystem
-from .frame import Entry, FrameKind, Location, WalFrame, WalFrameReader, decode_vote, find_voucher
+from .frame import (
+    Entry,
+    FrameKind,
+    Location,
+    WalFrame,
+    WalFrameReader,
+    decode_vote,
+    find_durable_mark,
+)
 from .image import HardState, Image, Reset, Truncate
 from .segment import SegmentHeader, read_header, segment_path
 
@@ -68,9 +76,9 @@ class Replay:
         image.begin_segment(segment.header.sequence, segment.header_end)
 
     @property
-    def vouched(self) -> int:
+    def known_durable(self) -> int:
         """So much of the file is durable, by the word of the newest frame."""
-        return self._reader.vouched
+        return self._reader.known_durable
 
     def frames(self) -> Iterator[list[Entry] | WalFrame]:
         """Yield what the image has taken in: consecutive entries as a list, other frames singly."""
@@ -122,8 +130,8 @@ class Replay:
         if self._is_sealed:
             reason = f"the frames end here; by the next segment's header they end at {self._end}"
             raise Damaged(path, position, reason)
-        voucher = find_voucher(self._file, self._segment.seed, position, self._end)
-        if voucher is not None:
-            reason = f"a bad frame, called durable by the one at byte {voucher}"
+        mark = find_durable_mark(self._file, self._segment.seed, position, self._end)
+        if mark is not None:
+            reason = f"a bad frame, called durable by the one at byte {mark}"
             raise Damaged(path, position, reason)
         return self._end - position

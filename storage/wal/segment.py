@@ -197,7 +197,7 @@ class WalWriter:
         file = files.open(new_path, create=not is_spare)
         try:
             seed = _seed_behind(read_seed(file))
-            encoder = WalFrameEncoder(seed, position=0, vouched=0)
+            encoder = WalFrameEncoder(seed, position=0, known_durable=0)
             payload = msgspec.msgpack.encode(header)
             encoder.add(FrameKind.SEGMENT, header.last_index, header.runs[-1][1], payload)
             file.write_at(0, encoder.buffers())
@@ -218,7 +218,7 @@ class WalWriter:
         self.sequence, self.position = new.sequence, new.position
 
     def encoder(self) -> WalFrameEncoder:
-        return WalFrameEncoder(self._seed, position=self.position, vouched=self.position)
+        return WalFrameEncoder(self._seed, position=self.position, known_durable=self.position)
 
     def write(self, encoder: WalFrameEncoder) -> None:
         """Append what was encoded and make it durable."""

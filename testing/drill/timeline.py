@@ -35,7 +35,7 @@ svg .outage { fill: var(--bad); stroke: var(--sheet); stroke-width: 4; paint-ord
 
 _WIDTH, _LEFT, _RIGHT = 1080, 52, 1064
 _TOP, _BASE = 20, 160
-_LANES, _LANE = 176, 28
+_ROWS, _ROW = 176, 28
 _BINS: Final = 240
 _STEPS_S: Final = (1, 2, 5, 10, 30, 60, 300, 600)
 _TICKS_MAX: Final = 12
@@ -45,7 +45,7 @@ _DIGIT: Final = 7
 def timeline(report: Report) -> str:
     """Return a figure."""
     nodes = _nodes(report)
-    bottom = _LANES + _LANE * len(nodes)
+    bottom = _ROWS + _ROW * len(nodes)
     parts = (
         *_faults(report, nodes, bottom),
         *_appends(report),
@@ -82,8 +82,8 @@ def _faults(report: Report, nodes: list[str], bottom: int) -> Iterator[str]:
         if right - left > _DIGIT * len(str(number)):
             yield _text((left + right) / 2, 12, str(number), anchor="middle")
         for node in event.nodes:
-            top = _LANES + _LANE * nodes.index(node)
-            yield _box("struck", left + 1, right - 1, top + 3, _LANE - 6, told)
+            top = _ROWS + _ROW * nodes.index(node)
+            yield _box("struck", left + 1, right - 1, top + 3, _ROW - 6, told)
 
 
 def _appends(report: Report) -> Iterator[str]:
@@ -116,14 +116,14 @@ def _outages(report: Report) -> Iterator[str]:
 
 def _leaders(report: Report, nodes: list[str]) -> Iterator[str]:
     for place, node in enumerate(nodes):
-        yield _text(_LEFT - 8, _LANES + _LANE * (place + 0.5) + 4, node, "name", "end")
+        yield _text(_LEFT - 8, _ROWS + _ROW * (place + 0.5) + 4, node, "name", "end")
     led = sorted((at, term, name) for term, (at, name) in report.seen.leaders.items())
     for (began, term, name), (ended, *_) in pairwise([*led, (report.seconds, 0, "")]):
         place = nodes.index(name)
         told = f"<title>{escape(name)} leads in term {term}</title>"
         colour = f'style="fill: var(--node-{place % 7 + 1})"'
-        top = _LANES + _LANE * place + 8
-        yield _box("leads", _x(report, began), _x(report, ended), top, _LANE - 16, told, colour)
+        top = _ROWS + _ROW * place + 8
+        yield _box("leads", _x(report, began), _x(report, ended), top, _ROW - 16, told, colour)
 
 
 def _seconds(report: Report, y: float) -> Iterator[str]:

@@ -18,7 +18,7 @@ from cute_logger.client import AsyncClient, Record
 from cute_logger.client.calls.backups import BackupCalls
 from cute_logger.node.cli.copies import taking
 from cute_logger.node.cli.copies.catalog import load, names_in
-from cute_logger.node.cli.copies.place import Folder
+from cute_logger.node.cli.copies.location import Folder
 from cute_logger.node.cli.copies.restoring import check
 from cute_logger.node.cli.output import ByteBar
 from support.command import cute

@@ -12,11 +12,11 @@ from support.runbooks import Runbook
 
 async def test_a_lost_machine_is_replaced_and_an_empty_one_comes_back(tmp_path: Path) -> None:
     cluster = ProcessCluster(tmp_path, 4)
-    cluster.founders = ["n1", "n2", "n3"]
+    cluster.initial_members = ["n1", "n2", "n3"]
     try:
-        cluster.start(*cluster.founders)
+        cluster.start(*cluster.initial_members)
         leader = await cluster.leader()
-        lost, other = (name for name in cluster.founders if name != leader)
+        lost, other = (name for name in cluster.initial_members if name != leader)
         await http("PUT", f"{cluster.url(leader)}/v1/streams/s", json={})
         records = f"{cluster.url(leader)}/v1/streams/s/records"
         assert (await http("POST", records, json={"records": [{"value": "a"}]}))[0] == 200

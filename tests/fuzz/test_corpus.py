@@ -1,7 +1,7 @@
 """Every parser of bytes from a socket or a file, on what fuzzing kept and on changes of it.
 
 The long form is `make fuzz` (`run.py`). A failure here shows the smallest input that fails; put it
-into `corpus/<target>/found-…` with the mending.
+into `corpus/<target>/found-…` with the repairing.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from cute_logger.node.http import app, forward
 from cute_logger.node.http.request import Request
 from cute_logger.node.http.routes import ROUTES
 from cute_logger.node.node import replica_config
-from cute_logger.node.requests.context import Context
+from cute_logger.node.requests.admission.context import Context
 from cute_logger.node.server import Server
 from cute_logger.replication.replica import Replica
 from support.ports import free_ports

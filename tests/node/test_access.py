@@ -18,7 +18,7 @@ import pytest
 from cute_logger.client import AsyncClient, Forbidden, Throttled, TxAppend, Unauthenticated
 from cute_logger.node.frames import codec
 from cute_logger.node.http.routes import PAGES, ROUTES
-from cute_logger.node.requests.access import Access, Caller
+from cute_logger.node.requests.admission.access import Access, Caller
 from cute_logger.node.requests.problems import Problem
 from cute_logger.replication.state.tokens import Token
 from support.command import cute

@@ -12,11 +12,11 @@ import pytest
 from cute_logger.client import AsyncClient, Forbidden
 from cute_logger.client.calls.backups import BackupCalls
 from cute_logger.node.cli.copies import taking
-from cute_logger.node.cli.copies.place import Folder
+from cute_logger.node.cli.copies.location import Folder
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.node.http.origin import ORIGIN
-from cute_logger.node.requests import audit
-from cute_logger.node.requests.access import Access
+from cute_logger.node.requests.admission import audit
+from cute_logger.node.requests.admission.access import Access
 
 from .test_access import WAYS
 

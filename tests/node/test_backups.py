@@ -18,8 +18,8 @@ from cute_logger.client import AsyncClient
 from cute_logger.client.calls.backups import BackupCalls
 from cute_logger.node.cli.copies import catalog, taking
 from cute_logger.node.cli.copies.catalog import Backup, BadBackup
-from cute_logger.node.cli.copies.onward import Moment, Onward, around
-from cute_logger.node.cli.copies.place import Folder, NoPlace, ObjectStorage, place_at
+from cute_logger.node.cli.copies.location import Folder, NoPlace, ObjectStorage, place_at
+from cute_logger.node.cli.copies.point_in_time import PointInTimeRestore, RestorePoint, around
 from cute_logger.node.cli.copies.restoring import build, check
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.storage.errors import WrongFormat
@@ -297,13 +297,13 @@ async def test_clusters_that_share_a_place_keep_their_own_backups(
 ) -> None:
     """The second one was restored from the first."""
     first = (await taking.take(calls, place, BAR)).backup
-    leads, _ = await restored(place, Moment(first.timestamp), tmp_path / "second")
+    leads, _ = await restored(place, RestorePoint(first.timestamp), tmp_path / "second")
     async with leads as second, AsyncClient([second.config.http_url]) as client:
         made = [(await taking.take(BackupCalls(client), place, BAR)).backup for _ in range(2)]
         await node.append("orders", "of the first")
         await asyncio.sleep(0.002)
         latest = (await taking.take(calls, place, BAR)).backup
-        moment = Moment(stream="orders", offset=12)
+        moment = RestorePoint(stream="orders", offset=12)
         assert around(place, first.cluster_id, moment) == (first, latest)
         assert catalog.newest(place, made[0].cluster_id) == made[1]
         place.write("notes.txt", b"not ours")
@@ -337,15 +337,15 @@ async def check_choices(place: Folder, first: Backup, second: Backup, folder: Pa
 
 
 async def restored(
-    place: Folder, moment: Moment, folder: Path
+    place: Folder, moment: RestorePoint, folder: Path
 ) -> tuple[AbstractAsyncContextManager[Node], set[str]]:
     """A node of what was there at a moment, and the streams that end earlier."""
     config = node_config(folder)
     owner = catalog.owner_of(catalog.names_in(place)[0]) or ""
     backup, later = around(place, owner, moment)
-    onward = Onward(place, backup, later, moment) if later is not None else None
-    build(place, backup, config.data, "n1", config.cluster, BAR, onward)
-    return leading(config), onward.lacking if onward is not None else set()
+    roll_forward = PointInTimeRestore(place, backup, later, moment) if later is not None else None
+    build(place, backup, config.data, "n1", config.cluster, BAR, roll_forward)
+    return leading(config), roll_forward.lacking if roll_forward is not None else set()
 
 
 async def values(node: Node, stream: str) -> list[str]:
@@ -368,7 +368,7 @@ async def test_a_moment_between_two_backups(
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 9})
     await taking.take(calls, place, BAR)
 
-    moments = Moment(last["timestamp"]), Moment(stream="orders", offset=13)
+    moments = RestorePoint(last["timestamp"]), RestorePoint(stream="orders", offset=13)
     for number, moment in enumerate(moments):
         leads, lacking = await restored(place, moment, tmp_path / str(number))
         assert lacking == set()
@@ -394,7 +394,7 @@ async def test_streams_that_lack_records_before_the_moment_are_named(
     last = await node.append("orders", "behind that")
     await until(lambda: time.time() * 1000 > last["timestamp"] + 1)
     await taking.take(calls, place, BAR)
-    leads, lacking = await restored(place, Moment(last["timestamp"]), tmp_path / "new")
+    leads, lacking = await restored(place, RestorePoint(last["timestamp"]), tmp_path / "new")
     assert lacking == {"gone", "orders"}
     async with leads as new:
         assert await values(new, "gone") == ["kept"]
@@ -415,7 +415,7 @@ async def test_a_stream_is_named_also_if_all_that_came_before_the_moment_is_gone
         await node.append(stream, "not wanted" * 1000)
         await node.call("POST", f"/v1/streams/{stream}/trim", status=200, json={"before": end})
     await taking.take(calls, place, BAR)
-    leads, lacking = await restored(place, Moment(last["timestamp"]), tmp_path / "new")
+    leads, lacking = await restored(place, RestorePoint(last["timestamp"]), tmp_path / "new")
     assert lacking == {"new", "orders"}
     async with leads as new:
         assert await values(new, "orders") == before
@@ -429,11 +429,11 @@ async def test_the_newest_backup_from_before_a_moment(
     second = (await taking.take(calls, place, BAR)).backup
     owner = first.cluster_id
     assert catalog.newest(place, owner) == second
-    assert around(place, owner, Moment(second.timestamp)) == (second, None)
-    assert around(place, owner, Moment(second.timestamp - 1)) == (first, second)
-    assert around(place, owner, Moment(stream="orders", offset=12)) == (first, second)
-    for moment in (Moment(first.timestamp - 1), Moment(stream="orders", offset=11)):
+    assert around(place, owner, RestorePoint(second.timestamp)) == (second, None)
+    assert around(place, owner, RestorePoint(second.timestamp - 1)) == (first, second)
+    assert around(place, owner, RestorePoint(stream="orders", offset=12)) == (first, second)
+    for moment in (RestorePoint(first.timestamp - 1), RestorePoint(stream="orders", offset=11)):
         with pytest.raises(BadBackup, match="no backup from before"):
             around(place, owner, moment)
     with pytest.raises(BadBackup, match="has the record orders:13"):
-        around(place, owner, Moment(stream="orders", offset=13))
+        around(place, owner, RestorePoint(stream="orders", offset=13))

@@ -13,8 +13,8 @@ from cute_logger.client.protocol.batches import pack_rows
 from cute_logger.client.protocol.frames import AppendHead, append_frame, packed_head
 from cute_logger.node.frames.append_call import AppendCall
 from cute_logger.node.frames.codec import FrameReader
-from cute_logger.node.requests.pages import read_page
 from cute_logger.node.requests.queries import ReadQuery
+from cute_logger.node.requests.reads.pages import read_page
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
 

@@ -10,8 +10,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.node.requests.contents import Contents, contents_of
 from cute_logger.node.requests.problems import Problem
+from cute_logger.node.requests.writes.contents import Contents, contents_of
 from cute_logger.replication.state.dedupe import body_digest
 from cute_logger.storage import build_batch
 from cute_logger.storage.batches.record import decode_rows, encode_rows, row_size

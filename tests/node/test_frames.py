@@ -241,7 +241,7 @@ async def test_what_begins_like_a_preamble_and_is_none_gets_http_answers(node) -
 
 
 async def test_a_connection_without_a_frame_is_closed(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.requests.place.FIRST_REQUEST_TIMEOUT_S", 0.05)
+    monkeypatch.setattr("cute_logger.node.requests.admission.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
     async with door(node.config.http) as end:
         await end.until_closed()
     await node.until(lambda: node.context.connections == 0)

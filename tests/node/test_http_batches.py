@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from crc32c import crc32c
 
-from cute_logger.node.requests import appends as sent_batch
+from cute_logger.node.requests.writes import appends as sent_batch
 from cute_logger.storage import Batch, Record, build_batch, encode_records, parse_batch
 from cute_logger.storage.batches.codec import CODECS, pack
 from cute_logger.storage.batches.compression import zstd

@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from cute_logger.node.requests import compression
+from cute_logger.node.requests.writes import compression
 from cute_logger.storage.batches.codec import CODEC_NONE, CODECS
 
 RECORDS = "/v1/streams/orders/records"

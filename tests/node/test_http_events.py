@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import aiohttp
 import pytest
 
-from cute_logger.node.requests.pages import Page
+from cute_logger.node.requests.reads.pages import Page
 
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"

@@ -5,7 +5,7 @@ import asyncio
 import aiohttp
 import pytest
 
-from cute_logger.node.requests import held_leases
+from cute_logger.node.requests.admission import held_leases
 from cute_logger.replication.state.positions import Position
 
 GROUP = "/v1/groups/billing"

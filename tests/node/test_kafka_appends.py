@@ -11,7 +11,7 @@ import zlib
 import pytest
 
 from cute_logger.node.cli.main import run
-from cute_logger.node.requests.kafka_appends import kafka_append
+from cute_logger.node.requests.writes.kafka_appends import kafka_append
 from cute_logger.replication.errors import (
     InvalidRequest,
     NotReady,

@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.node.config import ConfigError
 from cute_logger.node.config_sources import load_config
-from cute_logger.node.requests.access import root_tokens
+from cute_logger.node.requests.admission.access import root_tokens
 from support.command import cute
 
 FLAGS = {"id": "n1", "data": "/tmp/n1", "cluster": "n1=127.0.0.1:9101"}

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from cute_logger.node.requests.turns import REQUEST_US, TURN_US, Share, Turns
+from cute_logger.node.requests.admission.turns import REQUEST_US, TURN_US, Share, Turns
 
 
 async def test_a_few_requests_wait_for_nothing() -> None:

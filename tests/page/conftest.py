@@ -19,8 +19,8 @@ NETWORK = "Failed to load resource"
 def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     """Three running nodes; n4 may be started, and joins."""
     processes = ProcessCluster(tmp_path, 4)
-    processes.founders = ["n1", "n2", "n3"]
-    processes.start(*processes.founders)
+    processes.initial_members = ["n1", "n2", "n3"]
+    processes.start(*processes.initial_members)
     yield processes
     processes.stop()
 

@@ -27,9 +27,9 @@ async def test_a_lost_leaders_successor_is_shown_at_once(
     cluster: ProcessCluster, visit, came_from: str, fault: signal.Signals
 ) -> None:
     leader = await cluster.leader()
-    living = [name for name in cluster.founders if name != leader]
+    living = [name for name in cluster.initial_members if name != leader]
     await http("PUT", f"{cluster.url(leader)}/v1/streams/s", json={})
-    load = Load([cluster.url(name) for name in cluster.founders], "s")
+    load = Load([cluster.url(name) for name in cluster.initial_members], "s")
     running = asyncio.create_task(load.run())
     try:
         tab = await visit(cluster.url(leader if came_from == "the leader" else living[0]))

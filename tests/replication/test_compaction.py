@@ -29,7 +29,7 @@ from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
-from cute_logger.storage.compaction.mask import pack_mask
+from cute_logger.storage.compaction.bitmap import pack_bitmap
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.log.state import Compacted
 from cute_logger.storage.segments.names import SegmentName
@@ -60,7 +60,7 @@ def stream(cleaned_until: int = 0, **config: Any) -> Stream:
 
 def run(*bases: int, end: int, size: int = 150, records: int = 5) -> CompactedRun:
     inputs = [SegmentName(base) for base in bases]
-    return CompactedRun(inputs, end, pack_mask(b"\1"), size, records, DIGEST, BRIDGE)
+    return CompactedRun(inputs, end, pack_bitmap(b"\1"), size, records, DIGEST, BRIDGE)
 
 
 @pytest.mark.parametrize(

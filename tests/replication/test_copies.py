@@ -13,8 +13,8 @@ from support.replicas import FAST, Cluster, MakeCluster, until
 
 def copy_of(cluster: Cluster, folder: Path) -> Cluster:
     """Its folders as they are now, at other addresses."""
-    copy = Cluster(folder, len(cluster.founders), cluster.limits, FAST)
-    for name in cluster.founders:
+    copy = Cluster(folder, len(cluster.initial_members), cluster.limits, FAST)
+    for name in cluster.initial_members:
         shutil.copytree(cluster.folder_of(name), copy.folder_of(name))
     return copy
 

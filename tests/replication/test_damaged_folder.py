@@ -62,7 +62,7 @@ async def test_it_comes_back_as_another_and_gets_everything(
 ) -> None:
     cluster, name = await grown(make_cluster, with_checkpoint=damage is not flip_log)
     leader = await cluster.leader()
-    before = next(m for m in leader._engine.core.members.newest.members if m.id == name).incarnation
+    before = next(m for m in leader._engine.core.members.newest.members if m.id == name).disk_id
     damage(cluster.folder_of(name))
     await cluster.start(name)
     node = cluster.running[name]
@@ -73,7 +73,7 @@ async def test_it_comes_back_as_another_and_gets_everything(
     await until(lambda: not node.status.is_repairing, "the repair to end")
     member = next(m for m in leader._engine.core.members.newest.members if m.id == name)
     assert member.is_voter
-    assert member.incarnation != before
+    assert member.disk_id != before
     assert not list(cluster.folder_of(name).glob("*.damaged"))
     await cluster.append(b"more")
     assert await cluster.values(name) == [*VALUES, b"more"]
@@ -133,7 +133,7 @@ async def test_a_log_that_rests_says_that_its_end_is_durable(make_cluster: MakeC
     name = next(each for each in cluster.running if each != leader.id)
     engine, wal = cluster.running[name]._engine, cluster.running[name]._engine.recovered.wal
     await until(
-        lambda: engine._log_writer._vouched_lsn == wal.lsn == wal.durable_lsn, "the log to rest"
+        lambda: engine._log_writer._marked_lsn == wal.lsn == wal.durable_lsn, "the log to rest"
     )
     await cluster.crash(name)
     log = max((cluster.folder_of(name) / "wal").iterdir())

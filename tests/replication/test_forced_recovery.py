@@ -12,7 +12,7 @@ from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import EVENTS, NotConfirmed, Recovery, force
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.inspection.survey import Survey, survey
-from cute_logger.replication.raft.members import Config, Member, refounded
+from cute_logger.replication.raft.members import Config, Member, bootstrapped_anew
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster, until
@@ -75,7 +75,7 @@ async def test_one_nodes_data_becomes_a_new_cluster(make_cluster: MakeCluster) -
         lambda: {node.role for node in new.cluster().nodes} == {"voter"}, "all three to vote"
     )
     await cluster.append(b"d", idempotency_key="d")
-    for name in cluster.founders:
+    for name in cluster.initial_members:
         assert await cluster.values(name) == [b"a", b"b", b"c", b"d"]
         (event,) = await cluster.values(name, EVENTS)
         assert json.loads(event or b"")["old_cluster_id"] == before.cluster_id
@@ -106,7 +106,7 @@ async def test_what_the_old_cluster_gave_since_is_not_given_again(
 async def test_who_is_left_out_is_a_former_member(make_cluster: MakeCluster) -> None:
     """Its key is no node's any more."""
     cluster = await crashed(make_cluster, b"a", b"b")
-    cluster.founders.remove("n3")
+    cluster.initial_members.remove("n3")
     del cluster.addresses["n3"]
     force_n1(cluster)
     await cluster.start("n1")
@@ -119,15 +119,15 @@ def test_learners_and_drained_nodes_stay_what_they_are() -> None:
     """A learner may be far away. The founder votes, whatever it was."""
     before = Config.of(
         [
-            Member("n1", "a", 1, is_voter=False, incarnation="old"),
-            Member("n2", "b", 1, is_drained=True, incarnation="old"),
-            Member("n3", "c", 1, is_voter=False, incarnation="old"),
+            Member("n1", "a", 1, is_voter=False, disk_id="old"),
+            Member("n2", "b", 1, is_drained=True, disk_id="old"),
+            Member("n3", "c", 1, is_voter=False, disk_id="old"),
         ]
     )
     addresses = {name: (name, 2) for name in ("n1", "n2", "n3", "n4")}
-    after = refounded(before, addresses, "n1", "new")
+    after = bootstrapped_anew(before, addresses, "n1", "new")
     assert after.members == (
-        Member("n1", "n1", 2, incarnation="new"),
+        Member("n1", "n1", 2, disk_id="new"),
         Member("n2", "n2", 2, is_voter=False, becomes_voter=True, is_drained=True),
         Member("n3", "n3", 2, is_voter=False),
         Member("n4", "n4", 2, is_voter=False, becomes_voter=True),

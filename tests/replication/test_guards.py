@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 import xxhash
 
-from cute_logger.replication.engine.coalescer import Coalescer, Entry, Pending
+from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
 from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict, Watch
 from cute_logger.replication.errors import ConditionFailed, DiskFull
 from cute_logger.replication.state.commands import AppendBatch, CreateStream, DeleteStream, Transact
@@ -34,7 +34,7 @@ class Leader:
         self.applied = Applied()
         self.applied(CreateStream("s", {}, 0), CreateStream("other", {}, 0))
         self.machine = self.applied.machine
-        self.queue = Coalescer(1 << 20)
+        self.queue = Batcher(1 << 20)
         self.knows_all = True
         self.under_way: list[tuple[bytes, Entry]] = []
 

@@ -53,13 +53,13 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def start(places: dict[str, tuple[str, int]], folder: Path) -> AsyncIterator[Start]:
-    founders = Config.of(Member(name, *place) for name, place in places.items())
+    initial_members = Config.of(Member(name, *place) for name, place in places.items())
     started: list[Peers] = []
 
     async def start_one(name: str) -> Inbox:
         certificates = Certificates(files_of(folder, name), name, HOST)
         node = Peers(name, places[name], places[name], None, certificates)
-        node.follow(Members(name, f"disk of {name}", founders))
+        node.follow(Members(name, f"disk of {name}", initial_members))
         started.append(node)
         inbox = Inbox()
         await node.start(inbox)

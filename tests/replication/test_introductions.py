@@ -9,7 +9,7 @@ from cute_logger.replication.peers.peers import why_refused
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello
 
-ALL = Config.of(Member(name, name, 0, incarnation="") for name in ("n0", "n1", "n2"))
+ALL = Config.of(Member(name, name, 0, disk_id="") for name in ("n0", "n1", "n2"))
 
 
 @pytest.fixture

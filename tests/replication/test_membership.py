@@ -75,7 +75,7 @@ async def test_a_learner_gets_everything_and_counts_for_nothing(make_cluster: Ma
     assert await cluster.values("n4") == [b"before", b"after"]
 
     leader = await cluster.leader()
-    others = [name for name in cluster.founders if name != leader.id]
+    others = [name for name in cluster.initial_members if name != leader.id]
     await cluster.stop(others[0])
     await cluster.append(b"two of three")
     await cluster.stop(others[1])
@@ -346,7 +346,7 @@ async def test_nodes_that_slept_together_find_their_cluster(
     await cluster.start_new("n4")
     await add(cluster, "n4", "learner")
     leader = (await cluster.leader()).id
-    voter, other = (name for name in cluster.founders if name != leader)
+    voter, other = (name for name in cluster.initial_members if name != leader)
     await cluster.stop(voter, "n4")
     for new, old in (("n5", other), ("n6", leader)):
         await cluster.start_new(new)

@@ -46,12 +46,12 @@ def places() -> dict[str, tuple[str, int]]:
 
 @pytest.fixture
 async def start(places: dict[str, tuple[str, int]]) -> AsyncIterator[Start]:
-    founders = Config.of(Member(name, *place) for name, place in places.items())
+    initial_members = Config.of(Member(name, *place) for name, place in places.items())
     started: list[Peers] = []
 
     async def start_one(name: str) -> Connected:
         node = Peers(name, places[name], places[name], None)
-        node.follow(Members(name, f"disk of {name}", founders))
+        node.follow(Members(name, f"disk of {name}", initial_members))
         started.append(node)
         inbox = Connected()
         await node.start(inbox)

@@ -77,7 +77,7 @@ def follower(cluster: Cluster, leader: Replica) -> str:
     return next(name for name in cluster.running if name != leader.id)
 
 
-async def mended(cluster: Cluster, right: Sequence[bytes]) -> None:
+async def repaired(cluster: Cluster, right: Sequence[bytes]) -> None:
     """Wait until all files are as they were."""
 
     def is_right() -> bool:
@@ -104,9 +104,9 @@ async def test_a_reader_gets_right_bytes_from_rotten_files(
         flip(stores(cluster, name)[number], position)
 
     assert await cluster.values(name) == VALUES
-    await mended(cluster, right)
+    await repaired(cluster, right)
     assert leader is await cluster.leader()
-    assert cluster.running[name].status.vitals().measures.mended_bytes >= 4 * first.size
+    assert cluster.running[name].status.vitals().measures.repaired_bytes >= 4 * first.size
 
 
 async def test_nodes_that_are_rotten_in_different_places_help_each_other(
@@ -119,7 +119,7 @@ async def test_nodes_that_are_rotten_in_different_places_help_each_other(
             flip(stores(cluster, name)[segment], 1000 + 1500 * number)
     for name in cluster.running:
         assert await cluster.values(name) == VALUES
-    await mended(cluster, right)
+    await repaired(cluster, right)
 
 
 async def test_the_scrub_finds_what_nobody_reads(make_cluster: MakeCluster) -> None:
@@ -128,7 +128,7 @@ async def test_the_scrub_finds_what_nobody_reads(make_cluster: MakeCluster) -> N
     for number, name in enumerate(cluster.running):
         for segment in range(len(right)):
             flip(stores(cluster, name)[segment], 2000 * number + random.randrange(1000))
-    await mended(cluster, right)
+    await repaired(cluster, right)
     assert all(node.status.vitals().measures.scrubbed_bytes for node in cluster.running.values())
 
 
@@ -155,7 +155,7 @@ async def test_where_all_copies_are_rotten_only_that_is_refused_until_one_is_bac
         assert set(place.copies.values()) == {repair.DAMAGED}
 
     stores(cluster, "n2")[3].write_bytes(right[3])
-    await mended(cluster, right)
+    await repaired(cluster, right)
     assert await cluster.values("n1") == VALUES
 
 
@@ -196,7 +196,7 @@ def lose_an_index(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", [rot_the_end, lose_the_end, lose_a_file, lose_an_index])
-async def test_a_node_that_finds_damage_at_its_start_starts_and_is_mended(
+async def test_a_node_that_finds_damage_at_its_start_starts_and_is_repaired(
     make_cluster: MakeCluster, damage: Callable[[Path], None]
 ) -> None:
     cluster = await filled(make_cluster, SCRUBBED)
@@ -210,11 +210,11 @@ async def test_a_node_that_finds_damage_at_its_start_starts_and_is_mended(
     await all_written(cluster)
     leader = await cluster.leader()
     right = contents(cluster, leader.id)
-    await mended(cluster, right)
+    await repaired(cluster, right)
 
 
 async def test_a_snapshot_is_not_taken_from_rotten_bytes(make_cluster: MakeCluster) -> None:
-    """The leader's own bytes are mended first, from the third node."""
+    """The leader's own bytes are repaired first, from the third node."""
     limits = dataclasses.replace(
         ON_READ,
         wal_segment_bytes=16 << 10,

@@ -14,7 +14,7 @@ from cute_logger.replication.raft.messages import Report
 from cute_logger.replication.runtime import clock
 
 TRAVEL_S = 0.004
-FOUNDERS = Config.of(Member(name, name, 0) for name in ("n1", "n2"))
+INITIAL_MEMBERS = Config.of(Member(name, name, 0) for name in ("n1", "n2"))
 
 
 class World:
@@ -32,7 +32,7 @@ class World:
         self.nodes = {name: self._node(name, free) for name, free in (("n1", 10), ("n2", 20))}
 
     def _node(self, name: str, disk_free_bytes: int) -> Reports:
-        members = self.members[name] = Members(name, f"disk of {name}", FOUNDERS)
+        members = self.members[name] = Members(name, f"disk of {name}", INITIAL_MEMBERS)
         core: Any = SimpleNamespace(
             node_id=name,
             gate=SimpleNamespace(post=lambda peer, what: self.posted.append((name, peer, what))),
@@ -117,7 +117,7 @@ def test_builds_that_report_nothing_are_told_nothing_and_count_while_connected(
 
 def test_a_node_hears_from_another_one_who_is_a_member(world: World) -> None:
     world.introduce()
-    world.members["n2"].add(3, FOUNDERS.put(Member("n3", "n3", 0)))
+    world.members["n2"].add(3, INITIAL_MEMBERS.put(Member("n3", "n3", 0)))
     assert not world.members["n1"].may_be("n3")
     world.pass_time(TELL_S)
     assert world.members["n1"].may_be("n3")

@@ -11,7 +11,7 @@ import pytest
 
 from cute_logger.node.cli.copies import catalog
 from cute_logger.node.cli.copies.catalog import Backup, Piece
-from cute_logger.node.cli.copies.place import Folder, Place
+from cute_logger.node.cli.copies.location import BackupLocation, Folder
 from cute_logger.node.cli.copies.restoring import BUILDING, build
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.replication.engine.forced_recovery import EVENTS
@@ -28,7 +28,7 @@ OLD = "0" * 32
 
 
 @pytest.fixture
-def place(tmp_path: Path) -> Place:
+def place(tmp_path: Path) -> BackupLocation:
     """Holds a backup of a node that has applied `THERE` entries."""
     disk, node = grown(0, THERE)
     place = Folder(str(tmp_path))
@@ -45,7 +45,7 @@ def place(tmp_path: Path) -> Place:
     return place
 
 
-def restore(place: Place, disk: SimDisk) -> None:
+def restore(place: BackupLocation, disk: SimDisk) -> None:
     build(place, catalog.newest(place, OLD), "/data", "n1", CLUSTER, ByteBar(None, ""), files=disk)
 
 
@@ -57,7 +57,7 @@ def is_whole(disk: SimDisk) -> bool:
     return found == expected and EVENTS in node.machine.streams
 
 
-def stops(place: Place, disk: SimDisk, change: int, *, power: bool) -> bool:
+def stops(place: BackupLocation, disk: SimDisk, change: int, *, power: bool) -> bool:
     """Restore up to a change; did it end before it was done?"""
     disk.stop_after = change
     has_stopped = False
@@ -72,7 +72,9 @@ def stops(place: Place, disk: SimDisk, change: int, *, power: bool) -> bool:
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
-def test_nothing_or_all_of_a_backup_after_a_stop_at_any_change(place: Place, power: bool) -> None:
+def test_nothing_or_all_of_a_backup_after_a_stop_at_any_change(
+    place: BackupLocation, power: bool
+) -> None:
     change, is_refused, has_stopped = 0, set(), True
     while has_stopped:
         rng = Random(change)

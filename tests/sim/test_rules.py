@@ -16,9 +16,9 @@ import pytest
 from cute_logger.replication.config import Timing
 from cute_logger.replication.peers.peers import why_refused
 from cute_logger.replication.raft import gate as gate_module
+from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
-from cute_logger.replication.raft.gathering import Gathering
 from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.members import Config, Member, Members, added, encode_config
 from cute_logger.replication.raft.messages import (
@@ -101,7 +101,7 @@ class Lone:
         self.journal = RaftJournal(Wal.open("/wal", files=self.disk))
         self.gate = Gate(self.journal, lambda peer, message: self.sent.append((peer, message)))
         self.machine = Applied()
-        everybody = Config.of(Member(name, name, 0, incarnation="") for name in ["n0", *PEERS])
+        everybody = Config.of(Member(name, name, 0, disk_id="") for name in ["n0", *PEERS])
         if members is None:
             members = Members("n0", "", NOBODY)
             members.add(0, everybody)
@@ -234,8 +234,8 @@ def who_has_a_leader_does_not_hurry(lone: Lone) -> bool:
 
 
 def a_cluster_is_not_founded_early_without_a_member(lone: Lone) -> bool:
-    founders = Config.of(Member(name, name, 0) for name in ["n0", *PEERS])
-    lone.restart(Members("n0", "", founders), links=PEERS[1:])
+    initial_members = Config.of(Member(name, name, 0) for name in ["n0", *PEERS])
+    lone.restart(Members("n0", "", initial_members), links=PEERS[1:])
     lone.now += SOON_S
     lone.core.doTick(0.0)
     early = lone.take(PreVoteRequest)
@@ -270,7 +270,7 @@ def nobody_helps_to_found_a_cluster_beside_data(lone: Lone) -> bool:
     """Somebody said that n1 is lost; this node is connected to it, and it has data."""
     lone.restart(Members("n0", "", Config.of(Member(name, name, 0) for name in ["n0", *PEERS])))
     hello = Hello(PROTOCOL, "n1", "c", None, "", ("n1", 0), 2, "n0")
-    lone.core.gathering.introduced(hello)
+    lone.core.bootstrap.introduced(hello)
     lone.tell("n2", VoteRequest(1, 0, 0, transfer=False, voter=None))
     lone.flush()
     return not lone.take(Vote)
@@ -278,9 +278,9 @@ def nobody_helps_to_found_a_cluster_beside_data(lone: Lone) -> bool:
 
 def the_entry_that_founded_the_cluster_is_never_overwritten(lone: Lone) -> bool:
     """It is not known to be committed, as after a restart."""
-    founders = Config.of(Member(name, name, 0, incarnation="") for name in ["n0", *PEERS])
-    lone.restart(Members("n0", "", founders))
-    entries = [Entry(NOOP, 1, 1), Entry(MEMBERS + encode_config(founders), 2, 1)]
+    initial_members = Config.of(Member(name, name, 0, disk_id="") for name in ["n0", *PEERS])
+    lone.restart(Members("n0", "", initial_members))
+    entries = [Entry(NOOP, 1, 1), Entry(MEMBERS + encode_config(initial_members), 2, 1)]
     lone.tell("n1", AppendEntries(1, 1, 0, 0, 0, entries))
     with pytest.raises(BaseException, match="founded"):
         lone.tell("n2", AppendEntries(2, 1, 0, 0, 0, [Entry(NOOP, 1, 2)]))
@@ -605,7 +605,7 @@ def _anybody_is_enough(patch: pytest.MonkeyPatch) -> None:
 
 
 def _nobody_looks_for_data(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Gathering, "keepers", lambda self: [])
+    patch.setattr(Bootstrap, "keepers", lambda self: [])
 
 
 def _votes_counted_twice(patch: pytest.MonkeyPatch) -> None:
@@ -778,7 +778,7 @@ def _any_disk_is_seated(patch: pytest.MonkeyPatch) -> None:
         self._seated = set(self._others)
 
     patch.setattr(RaftCore, "_seat", seat)
-    patch.setattr(RaftCore, "introduced", lambda self, peer, incarnation: None)
+    patch.setattr(RaftCore, "introduced", lambda self, peer, disk_id: None)
 
 
 def _only_the_newest_list(patch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,7 @@ from cute_logger.storage.compaction.batch_rewriter import (
     PASSED_BYTES_MIN,
     BatchRewriter,
 )
-from cute_logger.storage.compaction.mask import pack_mask, unpack_mask
+from cute_logger.storage.compaction.bitmap import pack_bitmap, unpack_bitmap
 from cute_logger.storage.compaction.merge import Merge, Run
 from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.filesystem import Buffer, OsFileSystem
@@ -248,7 +248,7 @@ def test_the_seam_tells_another_history(tmp_path: Path) -> None:
             verify_all(log)
 
 
-def test_a_compacted_segment_is_mended_with_its_own_bytes_only(tmp_path: Path) -> None:
+def test_a_compacted_segment_is_repaired_with_its_own_bytes_only(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     with Log.open(str(folder), CONFIG) as log:
         fill(log, [n % 7 for n in range(100)])
@@ -345,7 +345,7 @@ records_of_a_batch = st.lists(
     st.binary(min_size=40, max_size=40),
 )
 @settings(max_examples=60)
-def test_rewriting_keeps_what_the_mask_says(
+def test_rewriting_keeps_what_the_bitmap_says(
     shapes: list[tuple[list[Record], int]], first: bytes, second: bytes
 ) -> None:
     """Twice, since what was rewritten once may be rewritten again."""
@@ -355,10 +355,10 @@ def test_rewriting_keeps_what_the_mask_says(
         chain, offset = batches[-1].digest(), batches[-1].next_offset
     for drawn in (first, second):
         before = [record for batch in batches for record in batch.records()]
-        mask = bytes(byte & 1 for byte in drawn[: len(before)])
-        batches = rewritten(batches, mask)
+        bitmap = bytes(byte & 1 for byte in drawn[: len(before)])
+        batches = rewritten(batches, bitmap)
         after = [record for batch in batches for record in batch.records()]
-        assert after == [each for each, is_kept in zip(before, mask, strict=True) if is_kept]
+        assert after == [each for each, is_kept in zip(before, bitmap, strict=True) if is_kept]
         due, chain = 7, b"c" * 16
         for batch in batches:
             assert (batch.base_offset, batch.chain) == (due, chain)
@@ -368,10 +368,10 @@ def test_rewriting_keeps_what_the_mask_says(
         assert due == offset
 
 
-def rewritten(batches: list[Batch], mask: bytes) -> list[Batch]:
+def rewritten(batches: list[Batch], bitmap: bytes) -> list[Batch]:
     rewriter, at, out = BatchRewriter(batches[0].base_offset, batches[0].chain), 0, list[Batch]()
     for batch in batches:
-        out += rewriter.add(batch, mask[at : at + batch.count])
+        out += rewriter.add(batch, bitmap[at : at + batch.count])
         at += batch.count
     return [*out, *rewriter.finish()]
 
@@ -392,11 +392,11 @@ def test_a_batch_whose_records_are_elsewhere_than_it_says_is_corrupt() -> None:
         swapped.records()
 
 
-def test_a_mask_is_of_ones_and_zeros_and_not_endless() -> None:
-    assert unpack_mask(pack_mask(b"\0\1\1")) == b"\0\1\1"
-    for wrong in (b"", b"nonsense", pack_mask(b"\2"), pack_mask(bytes(5_000_000))):
-        with pytest.raises(ValueError, match="no mask"):
-            unpack_mask(wrong)
+def test_a_bitmap_is_of_ones_and_zeros_and_not_endless() -> None:
+    assert unpack_bitmap(pack_bitmap(b"\0\1\1")) == b"\0\1\1"
+    for wrong in (b"", b"nonsense", pack_bitmap(b"\2"), pack_bitmap(bytes(5_000_000))):
+        with pytest.raises(ValueError, match="no bitmap"):
+            unpack_bitmap(wrong)
 
 
 def test_keys_of_any_length_are_told_apart() -> None:
@@ -406,7 +406,7 @@ def test_keys_of_any_length_are_told_apart() -> None:
     batch = batch_of([Record(b"", key) for key in keys * 2], 0, 1, bytes(16))
     assert found.add(batch)
     assert len(found) == len(keys)
-    assert found.mask(batch, 0) == b"\0" * len(keys) + b"\1" * len(keys)
+    assert found.bitmap(batch, 0) == b"\0" * len(keys) + b"\1" * len(keys)
 
 
 # ---- crashes
@@ -471,31 +471,33 @@ class CountingFile:
         change()
 
 
-@pytest.mark.parametrize("is_vouched", [True, False])
+@pytest.mark.parametrize("is_known_durable", [True, False])
 def test_a_compaction_that_ends_at_any_step_leaves_the_old_or_the_new(
-    tmp_path: Path, is_vouched: bool
+    tmp_path: Path, is_known_durable: bool
 ) -> None:
     steps, ended = 0, False
     outcomes = set()
     while not ended:
         folder = str(tmp_path / f"log {steps}")
-        with Log.open(folder, CONFIG, vouched=LogState() if is_vouched else None) as log:
+        with Log.open(folder, CONFIG, vouched=LogState() if is_known_durable else None) as log:
             fill(log, [n % 5 for n in range(40)], rolls_each=3)
             state = log.sync()
             before = list(log.records())
         files = CountingFiles(10**9)
-        with Log.open(folder, CONFIG, files=files, vouched=state if is_vouched else None) as log:
+        with Log.open(
+            folder, CONFIG, files=files, vouched=state if is_known_durable else None
+        ) as log:
             files.steps_left = steps
             try:
                 compact(log)
-                if is_vouched:
+                if is_known_durable:
                     state = log.sync()
                 log.remove_trimmed()
                 ended = True
             except Stopped:
                 pass
             files.steps_left = 10**9
-        with Log.open(folder, CONFIG, vouched=state if is_vouched else None) as log:
+        with Log.open(folder, CONFIG, vouched=state if is_known_durable else None) as log:
             left = list(log.records())
             assert left in (before, newest(before, 36))
             outcomes.add(len(left))

@@ -28,15 +28,15 @@ def test_a_new_folder_is_made_and_marked(tmp_path: Path) -> None:
         assert folder.wal_folder == f"{path}/wal"
         assert folder.streams_folder == f"{path}/streams"
         assert folder.stream_folder(42) == f"{path}/streams/0000000042"
-        incarnation = folder.incarnation
+        disk_id = folder.disk_id
         folder.keep_cluster_id("c1")
     assert (path / "format").read_text() == "cute-logger 1\n"
     mark = decode_mark((path / "node").read_bytes())
-    assert mark == NodeMark(id="node-1", incarnation=incarnation, cluster_id="c1")
+    assert mark == NodeMark(id="node-1", disk_id=disk_id, cluster_id="c1")
     with DataFolder.open(str(path), "node-1") as folder:
-        assert (folder.incarnation, folder.cluster_id) == (incarnation, "c1")
+        assert (folder.disk_id, folder.cluster_id) == (disk_id, "c1")
     with DataFolder.open(str(tmp_path / "other"), "node-1") as folder:
-        assert folder.incarnation != incarnation
+        assert folder.disk_id != disk_id
         assert folder.cluster_id is None
     assert sorted(p.name for p in path.iterdir()) == ["format", "lock", "node", "streams", "wal"]
 
@@ -94,7 +94,7 @@ class TestRefused:
 
     def test_another_format(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
-        mark = NodeMark(id="a", incarnation="1", format=2)
+        mark = NodeMark(id="a", disk_id="1", format=2)
         (tmp_path / "node").write_bytes(encode_mark(mark))
         assert "its format is 2, this version reads 1" in self.refused(tmp_path)
 
@@ -145,7 +145,7 @@ class TestDamagedMarks:
             DataFolder.open(str(tmp_path), "a")
 
     def test_every_flipped_bit_of_the_mark_is_noticed(self) -> None:
-        good = encode_mark(NodeMark(id="a", incarnation="0123456789abcdef", cluster_id="c"))
+        good = encode_mark(NodeMark(id="a", disk_id="0123456789abcdef", cluster_id="c"))
         for number in range(8 * len(good)):
             bad = bytearray(good)
             bad[number // 8] ^= 1 << number % 8
@@ -160,14 +160,14 @@ class TestDamagedMarks:
 
 
 def grown(path: Path, text: str) -> str:
-    """A folder with some data; returns its incarnation."""
+    """A folder with some data; returns its disk id."""
     with DataFolder.open(str(path), "a") as folder:
         (path / "checkpoint").write_text(text)
         (path / "wal" / "1.wal").write_text(text)
         (path / "streams" / "1").mkdir()
         (path / "streams" / "1" / "s.log").write_text(text)
         folder.keep_cluster_id("c")
-        return folder.incarnation
+        return folder.disk_id
 
 
 def names(path: Path) -> list[str]:
@@ -180,7 +180,7 @@ class TestSetAside:
         set_aside(str(tmp_path), "a")
         with DataFolder.open(str(tmp_path), "a") as folder:
             assert folder.is_repairing
-            assert folder.incarnation != before
+            assert folder.disk_id != before
             assert folder.cluster_id == "c"
         assert not (tmp_path / "checkpoint").exists()
         assert names(tmp_path / "wal") == names(tmp_path / "streams") == []
@@ -204,7 +204,7 @@ class TestSetAside:
         set_aside(str(tmp_path), "a")
         with DataFolder.open(str(tmp_path), "a") as folder:
             assert folder.is_repairing
-            assert folder.incarnation != once
+            assert folder.disk_id != once
         assert (tmp_path / "checkpoint.damaged").read_text() == "old"
         assert not (tmp_path / "checkpoint").exists()
         assert names(tmp_path / "wal") == names(tmp_path / "streams") == []
@@ -215,7 +215,7 @@ class TestSetAside:
         set_aside(str(tmp_path), "a")
         with DataFolder.open(str(tmp_path), "a") as folder:
             assert folder.is_repairing
-            assert folder.incarnation != before
+            assert folder.disk_id != before
             assert folder.cluster_id is None
 
     def test_another_nodes_folder_is_left_alone(self, tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, parse_kafka_bat
 from cute_logger.storage.batches.kafka_batch import kafka_parts
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
-from cute_logger.storage.compaction.mask import WrongMask
+from cute_logger.storage.compaction.bitmap import WrongBitmap
 from support.kafka_batches import PACKED, SOME, forged, kafka_batch
 
 Seen = tuple[int, int, bytes | None, bytes | None, list[tuple[str, bytes | None]]]
@@ -31,7 +31,7 @@ def ours(base_offset: int, count: int) -> Batch:
 
 def rewritten(*batches: tuple[Batch, bytes]) -> list[Batch]:
     rewriter = BatchRewriter(batches[0][0].base_offset, CHAIN_START)
-    made = [out for batch, mask in batches for out in rewriter.add(batch, mask)]
+    made = [out for batch, bitmap in batches for out in rewriter.add(batch, bitmap)]
     made += rewriter.finish()
     ends = [each.next_offset for each in made]
     assert [each.base_offset for each in made] == [batches[0][0].base_offset, *ends[:-1]]
@@ -86,5 +86,5 @@ def test_a_hole_goes_to_the_batch_behind_it() -> None:
 
 
 def test_of_what_cannot_be_read_no_part_stays() -> None:
-    with pytest.raises(WrongMask):
+    with pytest.raises(WrongBitmap):
         rewritten((kafkas(forged(kafka_batch(), records=b"nonsense" * 3), 0), b"\1\0\1"))

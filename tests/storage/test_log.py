@@ -598,10 +598,10 @@ class LogAgainstList(RuleBasedStateMachine):
         self.log.trim(before)
         self.start = max(self.start, before)
 
-    @rule(is_vouched=st.booleans(), index=st.sampled_from(["kept", "lost", "garbled"]))
-    def reopen(self, is_vouched: bool, index: str) -> None:
+    @rule(is_known_durable=st.booleans(), index=st.sampled_from(["kept", "lost", "garbled"]))
+    def reopen(self, is_known_durable: bool, index: str) -> None:
         state = self.log.sync()
-        if not is_vouched:
+        if not is_known_durable:
             self.log.remove_trimmed()
             self.start = state.segments[0][0] if state.segments else 0
         self.log.close()
@@ -610,7 +610,7 @@ class LogAgainstList(RuleBasedStateMachine):
                 path.unlink()
             elif index == "garbled":
                 path.write_bytes(b"\x01" * (path.stat().st_size + 8))
-        self.log = Log.open(str(self.folder), SMALL, vouched=state if is_vouched else None)
+        self.log = Log.open(str(self.folder), SMALL, vouched=state if is_known_durable else None)
 
     @precondition(lambda self: self.model)
     @rule(more=st.integers(1, 6))

@@ -110,14 +110,14 @@ class LogThatDies(RuleBasedStateMachine):
         self.cleaned_until = 0
         self.state = LogState()
         """What the last sync returned."""
-        self.is_vouched = False
+        self.is_known_durable = False
         self.log = self.opened()
 
-    @initialize(is_vouched=st.booleans())
-    def begin(self, is_vouched: bool) -> None:
+    @initialize(is_known_durable=st.booleans())
+    def begin(self, is_known_durable: bool) -> None:
         """A log is opened with a checkpoint's word always, or never."""
-        self.is_vouched = is_vouched
-        if is_vouched:
+        self.is_known_durable = is_known_durable
+        if is_known_durable:
             self.log.close()
             self.log = self.opened(self.state)
 
@@ -267,7 +267,7 @@ class LogThatDies(RuleBasedStateMachine):
         the list, brings the rest.
         """
         self.disk.bytes_left = FAR
-        if self.is_vouched:
+        if self.is_known_durable:
             self.log = self.opened(self.state)
             state = self.state
             assert self.log.log_start_offset == state.log_start_offset

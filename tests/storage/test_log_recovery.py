@@ -266,7 +266,7 @@ def test_a_vouched_segment_that_is_shorter_or_missing_is_damage_and_nothing_is_c
     assert contents(tmp_path) == before
 
 
-def test_rot_in_the_newest_vouched_bytes_is_damage_at_open(tmp_path: Path) -> None:
+def test_rot_in_the_newest_known_durable_bytes_is_damage_at_open(tmp_path: Path) -> None:
     state = written(tmp_path, 3)
     data = bytearray(store(tmp_path, 0).read_bytes())
     data[-1] ^= 1

@@ -15,7 +15,7 @@ from cute_logger.storage.wal.frame import (
     WalFrame,
     WalFrameEncoder,
     WalFrameReader,
-    find_voucher,
+    find_durable_mark,
     frame_size,
     read_seed,
 )
@@ -29,7 +29,7 @@ ENTRY_FRAME = bytes.fromhex(
     "02000000"  # kind
     "0700000000000000"  # index
     "0300000000000000"  # term
-    "5000000000000000"  # vouched
+    "5000000000000000"  # known_durable
     "68656c6c6f000000"  # payload, padding
 )
 
@@ -40,14 +40,14 @@ def file_of(tmp_path: Path, data: bytes) -> File:
     return OS_FILES.open(str(path))
 
 
-def encode(*entries: Entry, seed: int = SEED, vouched: int = 0) -> bytes:
-    encoder = WalFrameEncoder(seed, position=0, vouched=vouched)
+def encode(*entries: Entry, seed: int = SEED, known_durable: int = 0) -> bytes:
+    encoder = WalFrameEncoder(seed, position=0, known_durable=known_durable)
     encoder.add_entries(entries)
     return b"".join(encoder.buffers())
 
 
 def test_an_entry_becomes_these_bytes() -> None:
-    assert encode(Entry(b"hello", 7, 3), vouched=80) == ENTRY_FRAME
+    assert encode(Entry(b"hello", 7, 3), known_durable=80) == ENTRY_FRAME
     assert crc32c(ENTRY_FRAME[4:45]) == int.from_bytes(ENTRY_FRAME[:4], "little")
 
 
@@ -60,14 +60,14 @@ def test_these_bytes_become_an_entry(tmp_path: Path) -> None:
 
 def test_entries_added_together_are_the_same_bytes_as_one_by_one() -> None:
     entries = [Entry(b"x" * size, 10 + size, 2) for size in range(20)]
-    one_by_one = WalFrameEncoder(SEED, position=0, vouched=40)
+    one_by_one = WalFrameEncoder(SEED, position=0, known_durable=40)
     for payload, index, term in entries:
         one_by_one.add(FrameKind.ENTRY, index, term, payload)
-    assert encode(*entries, vouched=40) == b"".join(one_by_one.buffers())
+    assert encode(*entries, known_durable=40) == b"".join(one_by_one.buffers())
 
 
 def test_large_payloads_are_not_copied_into_one_buffer() -> None:
-    encoder = WalFrameEncoder(SEED, position=0, vouched=0)
+    encoder = WalFrameEncoder(SEED, position=0, known_durable=0)
     payload = bytes(100_000)
     encoder.add_entries([Entry(payload, 1, 1)])
     assert any(buffer is payload for buffer in encoder.buffers())
@@ -132,7 +132,7 @@ def test_frames_are_read_through_a_window_of_any_size(tmp_path: Path, window_byt
 
 
 def test_a_run_of_entries_ends_at_a_term_a_gap_and_another_kind(tmp_path: Path) -> None:
-    encoder = WalFrameEncoder(SEED, position=0, vouched=0)
+    encoder = WalFrameEncoder(SEED, position=0, known_durable=0)
     encoder.add_entries([Entry(b"a", 1, 1), Entry(b"b", 2, 1)])
     encoder.add_entries([Entry(b"c", 3, 2)])
     encoder.add(FrameKind.TRUNCATE, 3, 0)
@@ -148,7 +148,7 @@ def test_a_run_of_entries_ends_at_a_term_a_gap_and_another_kind(tmp_path: Path) 
 
 def test_locations_are_those_of_entries_and_far_enough_apart(tmp_path: Path) -> None:
     entries = [Entry(b"x" * 1000, index, 1) for index in range(1, 200)]
-    encoder = WalFrameEncoder(SEED, position=0, vouched=0)
+    encoder = WalFrameEncoder(SEED, position=0, known_durable=0)
     locations = encoder.add_entries(entries)
     file = file_of(tmp_path, b"".join(encoder.buffers()))
     assert len(locations) == 1 + encoder.position // (LOCATION_BYTES + 1000)
@@ -159,30 +159,30 @@ def test_locations_are_those_of_entries_and_far_enough_apart(tmp_path: Path) -> 
     assert WalFrameReader(file, SEED, position=0).next_entries(1)[1] == locations
 
 
-class TestVoucher:
+class TestDurableMark:
     def test_a_later_frame_that_vouches_is_found(self, tmp_path: Path) -> None:
-        late = encode(Entry(b"late", 2, 1), vouched=8)
+        late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(16) + late)
-        assert find_voucher(file, SEED, 0, file.size()) == 16
+        assert find_durable_mark(file, SEED, 0, file.size()) == 16
 
     def test_a_frame_vouches_for_nothing_behind_what_was_durable(self, tmp_path: Path) -> None:
-        late = encode(Entry(b"late", 2, 1), vouched=8)
+        late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(16) + late)
-        assert find_voucher(file, SEED, 8, file.size()) is None
+        assert find_durable_mark(file, SEED, 8, file.size()) is None
 
     def test_a_frame_inside_a_payload_of_another_file_is_not_believed(self, tmp_path: Path) -> None:
-        forged = encode(Entry(b"forged", 9, 9), seed=SEED + 1, vouched=48)
+        forged = encode(Entry(b"forged", 9, 9), seed=SEED + 1, known_durable=48)
         file = file_of(tmp_path, bytes(48) + forged)
-        assert find_voucher(file, SEED, 0, file.size()) is None
+        assert find_durable_mark(file, SEED, 0, file.size()) is None
 
     def test_a_garbled_frame_is_not_believed(self, tmp_path: Path) -> None:
-        late = bytearray(encode(Entry(b"late", 2, 1), vouched=8))
+        late = bytearray(encode(Entry(b"late", 2, 1), known_durable=8))
         late[41] ^= 1
         file = file_of(tmp_path, bytes(16) + late)
-        assert find_voucher(file, SEED, 0, file.size()) is None
+        assert find_durable_mark(file, SEED, 0, file.size()) is None
 
     @pytest.mark.parametrize("gap", [262_136, 262_144, 262_152, 1_000_000])
     def test_it_is_found_wherever_the_search_windows_meet(self, tmp_path: Path, gap: int) -> None:
-        late = encode(Entry(b"late", 2, 1), vouched=8)
+        late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(gap) + late)
-        assert find_voucher(file, SEED, 0, file.size()) == gap
+        assert find_durable_mark(file, SEED, 0, file.size()) == gap

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.runtime.runtime import Done, Lane
+from cute_logger.replication.runtime.runtime import Done, WorkerThread
 from cute_logger.storage.errors import StorageError
 
 TICK_S = 1e-3
@@ -24,7 +24,9 @@ class AtOnce:
     def call_at(self, when: float, callback: Callable[[], None]) -> None:
         assert when > clock.now()
 
-    def run(self, lane: Lane, job: Callable[[], object], done: Callable[[Done], None]) -> None:
+    def run(
+        self, thread: WorkerThread, job: Callable[[], object], done: Callable[[Done], None]
+    ) -> None:
         future = Done()
         try:
             future.set_result(job())
@@ -35,7 +37,7 @@ class AtOnce:
     def may_wait(self, seconds: float) -> bool:
         return False
 
-    def run_quickly(self, lane: Lane, job: object, done: object) -> None:
+    def run_quickly(self, thread: WorkerThread, job: object, done: object) -> None:
         raise AssertionError("was told not to wait")
 
     def token(self) -> str:
@@ -48,8 +50,10 @@ class InTurn(AtOnce):
     def __init__(self) -> None:
         self._waiting: list[Callable[[], None]] = []
 
-    def run(self, lane: Lane, job: Callable[[], object], done: Callable[[Done], None]) -> None:
-        self._waiting.append(partial(super().run, lane, job, done))
+    def run(
+        self, thread: WorkerThread, job: Callable[[], object], done: Callable[[Done], None]
+    ) -> None:
+        self._waiting.append(partial(super().run, thread, job, done))
 
     def run_jobs(self) -> None:
         while self._waiting:

@@ -60,7 +60,7 @@ class Indexed:
     # ---- the process
 
     def open(self) -> None:
-        self.index_files = IndexFiles(self.folder, "incarnation", durable=False)
+        self.index_files = IndexFiles(self.folder, "disk_id", durable=False)
         self.indexer = Indexer(
             jobs=Jobs(AtOnce(), lambda step, *arguments: step(*arguments)),
             machine=self.applied.machine,

@@ -55,7 +55,7 @@ class ProcessCluster:
         self.raft = dict(zip(names, ports[count:], strict=True))
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
         self.folder = folder
-        self.founders = names
+        self.initial_members = names
         """Whom the settings name; the others join."""
         self._settings = settings
         self._certificates = certificates
@@ -84,7 +84,7 @@ class ProcessCluster:
     def start(self, *names: str) -> None:
         """Start the nodes named, or all; returns at once."""
         for name in names or self.http:
-            known = dict.fromkeys([*self.founders, name])
+            known = dict.fromkeys([*self.initial_members, name])
             members = ",".join(f"{n}={self.sites[n].host}:{self.raft[n]}" for n in known)
             host = self.sites[name].host
             with (self.folder / f"{name}.log").open("ab") as log:
@@ -96,7 +96,7 @@ class ProcessCluster:
                         *("--http", f"{host}:{self.http[name]}"),
                         *("--raft", f"{host}:{self.raft[name]}"),
                         *("--cluster", members, *self._settings, *self._tls_of(name)),
-                        *(() if name in self.founders else ("--join",)),
+                        *(() if name in self.initial_members else ("--join",)),
                     ],
                     stdin=subprocess.DEVNULL,
                     stdout=log,

@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.requests.kafka_appends import kafka_append
+from cute_logger.node.requests.writes.kafka_appends import kafka_append
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
 from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.levels import NEWEST_LEVEL
@@ -72,7 +72,7 @@ class Cluster:
         ports = free_ports(count)
         self.addresses = {f"n{i}": ("127.0.0.1", port) for i, port in enumerate(ports, 1)}
         self.running: dict[str, Replica] = {}
-        self.founders = list(self.addresses)
+        self.initial_members = list(self.addresses)
         """Whom the settings name; the others join."""
         self.timing = timing
         """Of the nodes that are started from now on."""
@@ -95,13 +95,13 @@ class Cluster:
 
     async def start(self, *names: str, joins: bool = False) -> None:
         for name in names or self.addresses:
-            known = {*self.founders, name}
+            known = {*self.initial_members, name}
             config = ReplicaConfig(
                 id=name,
                 data=str(self.folder_of(name)),
                 raft_address=self.addresses[name],
                 peers={peer: self.addresses[peer] for peer in known if peer != name},
-                joins=joins or name not in self.founders,
+                joins=joins or name not in self.initial_members,
                 http_url=f"http://{name}",
                 timing=self.timing,
                 limits=self.limits,

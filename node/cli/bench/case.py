@@ -94,7 +94,7 @@ class Case:
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class Assignment:
     """The part of a case that one worker process does."""
 
     kind: Kind
@@ -118,20 +118,22 @@ class Job:
         return cls(**{**shape, "kind": Kind(shape["kind"]), "case": case})
 
 
-def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Job | None:
+def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assignment | None:
     """Return the job that prepares what a catch-up reads."""
     if case.kind is not Kind.CATCH_UP:
         return None
-    return Job(Kind.PIPELINED, "produce", [*servers], [*streams], case, records=case.records_kept)
+    return Assignment(
+        Kind.PIPELINED, "produce", [*servers], [*streams], case, records=case.records_kept
+    )
 
 
-def jobs_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Job]:
+def jobs_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
     """Share the case out, producer i and reader i on stream i modulo their number."""
     if case.kind is Kind.CATCH_UP:
         return _jobs(case, "read", case.readers, servers, streams, case.records_kept)
     if case.kind is Kind.TAIL:
         # The clock of the load must not wait for the readers: it has a process of its own.
-        pace = Job(case.kind, "produce", [*servers], [*streams], case, case.rate)
+        pace = Assignment(case.kind, "produce", [*servers], [*streams], case, case.rate)
         return [pace, *_jobs(case, "read", case.readers, servers, streams, case.paced_per_stream)]
     return _jobs(case, "produce", case.producers, servers, streams)
 
@@ -143,7 +145,7 @@ def _jobs(
     servers: Sequence[str],
     streams: Sequence[str],
     records: int = 0,
-) -> list[Job]:
+) -> list[Assignment]:
     mine = [streams[i % len(streams)] for i in range(count)]
     jobs = []
     for process in range(min(case.processes, count)):
@@ -152,7 +154,7 @@ def _jobs(
         # Each worker begins at another node: clients spread over the cluster.
         first = process % len(servers)
         rotated = [*servers[first:], *servers[:first]]
-        jobs.append(Job(case.kind, role, rotated, share, case, rate, records))
+        jobs.append(Assignment(case.kind, role, rotated, share, case, rate, records))
     return jobs
 
 

@@ -17,7 +17,7 @@ from contextlib import AsyncExitStack, aclosing
 from dataclasses import dataclass
 from itertools import cycle, islice
 
-from .case import DUE_BYTES, Job, Kind
+from .case import DUE_BYTES, Assignment, Kind
 from .share import Share
 from .target import Sender, Target
 
@@ -29,7 +29,7 @@ GRACE_S = 30.0
 
 _DUE = struct.Struct("<d")
 
-OpenTarget = Callable[[Sequence[str], Job], Target]
+OpenTarget = Callable[[Sequence[str], Assignment], Target]
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +54,7 @@ def due_times(start: float, rate: float, count: int) -> Iterator[float]:
 
 
 async def run_job(
-    job: Job, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
+    job: Assignment, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
 ) -> Share:
     """Prepare, wait for the common start, do the job and return what was counted."""
     share = Share()
@@ -74,7 +74,7 @@ async def run_job(
     return share
 
 
-def _targets(job: Job, open_target: OpenTarget) -> list[Target]:
+def _targets(job: Assignment, open_target: OpenTarget) -> list[Target]:
     """Producers of a worker share a client; readers are strangers to each other, as in life."""
     if job.role == "produce":
         return [open_target(job.servers, job)]
@@ -85,7 +85,7 @@ def _targets(job: Job, open_target: OpenTarget) -> list[Target]:
     return [open_target(servers, job) for servers in rotations]
 
 
-async def _work(job: Job, targets: list[Target], window: Window, share: Share) -> None:
+async def _work(job: Assignment, targets: list[Target], window: Window, share: Share) -> None:
     if job.role == "read":
         one = _follow if job.kind is Kind.TAIL else _catch_up
         reading = (
@@ -102,7 +102,9 @@ async def _work(job: Job, targets: list[Target], window: Window, share: Share) -
         await asyncio.gather(*(produce(targets[0], s, job, window, share) for s in job.streams))
 
 
-async def _one_by_one(target: Target, stream: str, job: Job, window: Window, share: Share) -> None:
+async def _one_by_one(
+    target: Target, stream: str, job: Assignment, window: Window, share: Share
+) -> None:
     values = values_of(job.case.value_bytes)
     while (sent_at := time.monotonic()) < window.end:
         await _append(target, stream, next(values), sent_at, window, share)
@@ -124,7 +126,9 @@ async def _append(
         share.latencies.add(time.monotonic() - since)
 
 
-async def _pipeline(target: Target, stream: str, job: Job, window: Window, share: Share) -> None:
+async def _pipeline(
+    target: Target, stream: str, job: Assignment, window: Window, share: Share
+) -> None:
     """Send until the time is up, or for a fill all of `job.records`."""
     values = values_of(job.case.value_bytes)
     step = target.values_per_send(job.case.value_bytes)
@@ -155,7 +159,7 @@ async def _send(
     await sender.send(values, acknowledged)
 
 
-async def _pace(target: Target, job: Job, window: Window, share: Share) -> None:
+async def _pace(target: Target, job: Assignment, window: Window, share: Share) -> None:
     """Append at fixed times, whether or not earlier appends are done."""
     values = values_of(job.case.value_bytes)
     under_way = asyncio.Semaphore(UNDER_WAY_MAX)
@@ -176,7 +180,7 @@ async def _pace(target: Target, job: Job, window: Window, share: Share) -> None:
     await asyncio.gather(*tasks)
 
 
-async def _feed(target: Target, job: Job, window: Window, share: Share) -> None:
+async def _feed(target: Target, job: Assignment, window: Window, share: Share) -> None:
     """Send to a tail's readers at fixed times, each record with when it was due. They wait for as
     many of each stream.
     """
@@ -200,7 +204,9 @@ def stamped(value: bytes, due: float) -> bytes:
     return _DUE.pack(due) + value[DUE_BYTES:]
 
 
-async def _follow(target: Target, stream: str, job: Job, window: Window, share: Share) -> None:
+async def _follow(
+    target: Target, stream: str, job: Assignment, window: Window, share: Share
+) -> None:
     """Read what arrives until all of it is here."""
     missing = job.records
     try:
@@ -228,7 +234,9 @@ def _count_delivered(values: Sequence[bytes], window: Window, share: Share) -> N
             share.latencies.add(now - due)
 
 
-async def _catch_up(target: Target, stream: str, job: Job, window: Window, share: Share) -> None:
+async def _catch_up(
+    target: Target, stream: str, job: Assignment, window: Window, share: Share
+) -> None:
     count = 0
     async with aclosing(target.read(stream, job.records)) as pages:
         async for values in pages:

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from .case import Case, Job, fill_of, jobs_of
+from .case import Assignment, Case, fill_of, jobs_of
 from .share import Outcome, Share, outcome_of
 from .target import Target
 
@@ -69,7 +69,7 @@ async def _streams(case: Case, admin: Target) -> AsyncIterator[list[str]]:
 
 
 async def _run(
-    jobs: Sequence[Job],
+    jobs: Sequence[Assignment],
     command: Sequence[str],
     timeout_s: float,
     begins: Callable[[], None] = lambda: None,

@@ -15,18 +15,18 @@ import selectors
 import sys
 from collections.abc import Sequence
 
-from .case import Job, Kind
+from .case import Assignment, Kind
 from .loads import OpenTarget, run_job
 from .target import CuteTarget, Target
 
 
-def open_cute(servers: Sequence[str], job: Job) -> Target:
+def open_cute(servers: Sequence[str], job: Assignment) -> Target:
     return CuteTarget(servers, job.case)
 
 
 def serve(open_target: OpenTarget) -> None:
     """Do the job that comes on stdin."""
-    job = Job.from_dict(json.loads(sys.stdin.readline()))
+    job = Assignment.from_dict(json.loads(sys.stdin.readline()))
 
     async def started() -> float:
         print("ready", flush=True)
@@ -37,7 +37,7 @@ def serve(open_target: OpenTarget) -> None:
     print(json.dumps(share.to_dict()), flush=True)
 
 
-def _is_paced(job: Job) -> bool:
+def _is_paced(job: Assignment) -> bool:
     return job.role == "produce" and job.kind in (Kind.FIXED_RATE, Kind.TAIL)
 
 

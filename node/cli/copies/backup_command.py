@@ -19,10 +19,10 @@ from ..output import byte_progress, print_json, print_table
 from ..positions import LocalPath
 from ..recover_command import cluster_of, print_recovery
 from .catalog import UNUSED_S, Backup, BadBackup, load, names_in, newest, prune, time_text
-from .onward import Moment, Onward, around
-from .options import MomentType, told, url_argument
+from .location import BackupLocation, place_at
+from .options import RestorePointType, told, url_argument
 from .owners import check_predecessors, known_owner, one_owner, owner_option
-from .place import Place, place_at
+from .point_in_time import PointInTimeRestore, RestorePoint, around
 from .stream_return_command import restore_stream
 
 
@@ -151,7 +151,7 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
         sys.exit(1)
 
 
-def _names(place: Place, cluster_id: str | None) -> list[str]:
+def _names(place: BackupLocation, cluster_id: str | None) -> list[str]:
     """Return the backups that are meant, the oldest first. Raises BadBackup."""
     return names_in(place, *([known_owner(place, cluster_id)] if cluster_id else []))
 
@@ -219,7 +219,7 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
 )
 @click.option(
     "--until",
-    type=MomentType(),
+    type=RestorePointType(),
     metavar="TIME|STREAM:OFFSET",
     help="No records from after that time, or from that offset of a stream on.",
 )
@@ -230,7 +230,7 @@ def restore(
     data: str,
     node: str,
     cluster: str,
-    until: Moment | None,
+    until: RestorePoint | None,
     cluster_id: str | None,
     as_json: bool,
 ) -> None:
@@ -259,17 +259,17 @@ def restore(
             backup, later = around(place, owner, until)
         else:
             backup, later = newest(place, owner), None
-        onward = None
+        roll_forward = None
         if until is not None and later is not None:
-            onward = Onward(place, backup, later, until)
-        done = build(place, backup, data.rstrip("/"), node, addresses, bar, onward)
-    lacking = sorted(onward.lacking) if onward is not None else []
+            roll_forward = PointInTimeRestore(place, backup, later, until)
+        done = build(place, backup, data.rstrip("/"), node, addresses, bar, roll_forward)
+    lacking = sorted(roll_forward.lacking) if roll_forward is not None else []
     if as_json:
         print_json(asdict(done) | {"backup": _facts(backup), "lacking": lacking})
         return
     print(f"restored backup {time_text(backup.timestamp)} of cluster {backup.cluster_id}")
     print(f"to {os.path.abspath(data)}")
-    if onward is not None:
+    if roll_forward is not None:
         print(f"and the records until {until}, which the next backup has")
     elif until is not None:
         print("what came after it is in no later backup of that cluster")

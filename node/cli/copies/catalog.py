@@ -31,7 +31,7 @@ from ....storage.folder import checkpoint
 from ....storage.log.state import LogState
 from ....storage.numbers import Number
 from ....storage.segments.names import SegmentName, parse_stem, stem
-from .place import Place
+from .location import BackupLocation
 
 _NAME = re.compile(r"(.+)\.([0-9a-f]{32})", re.ASCII)
 _OWNER = re.compile(r"backups/[0-9T]{15}\.[0-9]{3}Z\.([0-9a-zA-Z_-]+)\.[0-9]{20}\.", re.ASCII)
@@ -95,7 +95,7 @@ def digest(data: bytes) -> str:
     return xxhash.xxh3_128_hexdigest(data)
 
 
-def read_checked(place: Place, name: str) -> bytes:
+def read_checked(place: BackupLocation, name: str) -> bytes:
     """Return the bytes of a file. Raises BadBackup if they are not what was written."""
     match = _NAME.fullmatch(name)
     try:
@@ -107,7 +107,7 @@ def read_checked(place: Place, name: str) -> bytes:
     return data
 
 
-def write_named(place: Place, label: str, data: bytes) -> str:
+def write_named(place: BackupLocation, label: str, data: bytes) -> str:
     """Write a file under `label` and its digest; return that name."""
     name = f"{label}.{digest(data)}"
     place.write(name, data)
@@ -120,7 +120,7 @@ def owner_of(name: str) -> str | None:
     return match[1] if match is not None else None
 
 
-def names_in(place: Place, *cluster_ids: str) -> list[str]:
+def names_in(place: BackupLocation, *cluster_ids: str) -> list[str]:
     """Return the files of all backups, or of those clusters', the oldest first."""
     return sorted(
         name
@@ -129,7 +129,7 @@ def names_in(place: Place, *cluster_ids: str) -> list[str]:
     )
 
 
-def load(place: Place, name: str) -> Backup:
+def load(place: BackupLocation, name: str) -> Backup:
     """Raises BadBackup."""
     try:
         backup = msgspec.json.decode(read_checked(place, name), type=Backup)
@@ -140,11 +140,13 @@ def load(place: Place, name: str) -> Backup:
     return backup
 
 
-def save(place: Place, backup: Backup) -> str:
+def save(place: BackupLocation, backup: Backup) -> str:
     return write_named(place, backup.label, msgspec.json.encode(backup))
 
 
-def prune(place: Place, cluster_ids: Sequence[str], keep_ms: int, now_ms: int) -> list[str]:
+def prune(
+    place: BackupLocation, cluster_ids: Sequence[str], keep_ms: int, now_ms: int
+) -> list[str]:
     """Remove the backups of a cluster and its predecessors that nobody needs to go back `keep_ms`,
     and the files that none of them needs. Whatever else lies there stays.
 
@@ -170,7 +172,7 @@ def prune(place: Place, cluster_ids: Sequence[str], keep_ms: int, now_ms: int) -
     return old
 
 
-def newest(place: Place, cluster_id: str) -> Backup:
+def newest(place: BackupLocation, cluster_id: str) -> Backup:
     """Raises BadBackup, also if there is none."""
     names = names_in(place, cluster_id)
     if not names:
@@ -187,7 +189,7 @@ class State(NamedTuple):
     """How far each stream's segments reach, by its number."""
 
 
-def state_of(place: Place, backup: Backup) -> State:
+def state_of(place: BackupLocation, backup: Backup) -> State:
     """Raises BadBackup."""
     name, machine = backup.checkpoint, StateMachine(Recent(0), 0)
     try:

@@ -11,7 +11,7 @@ import click
 from ....common.moments import Local, moment_text, parse_place
 from ....storage.errors import FolderLocked, StorageError
 from ...requests.names import STREAM_NAME
-from .onward import Moment
+from .point_in_time import RestorePoint
 
 url_argument = click.argument("url", metavar="URL")
 
@@ -32,23 +32,23 @@ def told() -> Iterator[None]:
         raise click.ClickException(str(error)) from error
 
 
-class MomentType(click.ParamType[Moment]):
+class RestorePointType(click.ParamType[RestorePoint]):
     """A time, or a stream's name and an offset."""
 
     name = "TIME|STREAM:OFFSET"
 
     def convert(
-        self, value: str | Moment, param: click.Parameter | None, ctx: click.Context | None
-    ) -> Moment:
-        if isinstance(value, Moment):
+        self, value: str | RestorePoint, param: click.Parameter | None, ctx: click.Context | None
+    ) -> RestorePoint:
+        if isinstance(value, RestorePoint):
             return value
         try:
             timestamp = parse_place(value, Local.ALL)
         except ValueError as error:
             stream, _, offset = value.partition(":")
             if STREAM_NAME.fullmatch(stream) and re.fullmatch("[0-9]{1,18}", offset, re.ASCII):
-                return Moment(stream=stream, offset=int(offset))
+                return RestorePoint(stream=stream, offset=int(offset))
             self.fail(f"{error}, and no offset such as orders:1000", param, ctx)
         if timestamp < _EARLIEST_MS:
             self.fail(f"{value!r} is {moment_text(timestamp)}, before any backup", param, ctx)
-        return Moment(min(timestamp, _LATEST_MS))
+        return RestorePoint(min(timestamp, _LATEST_MS))

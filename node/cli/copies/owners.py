@@ -15,7 +15,7 @@ from ....replication.engine.forced_recovery import EVENTS
 from ....replication.partitions import whole_of
 from ....replication.raft.members import Config
 from .catalog import BadBackup, load, names_in, owner_of, state_of, time_text
-from .place import Place
+from .location import BackupLocation
 
 if TYPE_CHECKING:
     from ....client import AsyncClient
@@ -35,7 +35,7 @@ def owner_option(command: Callable[P, T]) -> Callable[P, T]:
     )(command)
 
 
-def known_owner(place: Place, beginning: str) -> str:
+def known_owner(place: BackupLocation, beginning: str) -> str:
     """Return the id of the one cluster with backups there whose id begins so. Raises BadBackup."""
     owners = {owner for name in names_in(place) if (owner := owner_of(name)) is not None}
     found = sorted(owner for owner in owners if owner.startswith(beginning))
@@ -48,7 +48,7 @@ def known_owner(place: Place, beginning: str) -> str:
     raise BadBackup(f"{place.url}: {reason}")
 
 
-def one_owner(place: Place) -> str:
+def one_owner(place: BackupLocation) -> str:
     """Return the id of the cluster whose backups are there; ask if there are several.
 
     Raises BadBackup if there is none, click.UsageError if nobody can be asked.
@@ -70,7 +70,7 @@ def one_owner(place: Place) -> str:
     return known_owner(place, wanted.strip())
 
 
-def _summary(place: Place, names: list[str]) -> str:
+def _summary(place: BackupLocation, names: list[str]) -> str:
     """Say what people know a cluster by."""
     for name in reversed(names):
         with suppress(BadBackup):

@@ -26,8 +26,8 @@ from ....storage.wal.wal import Wal
 from ..output import ByteBar
 from .catalog import Backup, BadBackup, Piece, read_checked, state_of
 from .chain import Chain, Link
-from .onward import Onward
-from .place import Place
+from .location import BackupLocation
+from .point_in_time import PointInTimeRestore
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
@@ -36,19 +36,19 @@ READS_AHEAD = 3
 
 
 def build(
-    place: Place,
+    place: BackupLocation,
     backup: Backup,
     path: str,
     node: str,
     cluster: Mapping[str, Address],
     bar: ByteBar,
-    onward: Onward | None = None,
+    roll_forward: PointInTimeRestore | None = None,
     *,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Make the folder `path` the data of `node`, which begins a new cluster with the others.
 
-    `onward`: what comes behind the backup.
+    `roll_forward`: what comes behind the backup.
 
     Blocks. Raises WrongFormat if something is there, BadBackup, StorageError, OSError.
     """
@@ -64,8 +64,8 @@ def build(
             checkpoint.save(files, building, state.sections)
         config = ReplicaConfig(id=node, data=building, raft_address=cluster[node], peers={})
         with closing(open_folder(config, files)) as recovered:
-            if onward is not None:
-                onward.append_to(recovered)
+            if roll_forward is not None:
+                roll_forward.append_to(recovered)
             done = found_anew(recovered, cluster, f"{place.url}/{backup.label}", files=files)
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
@@ -104,7 +104,9 @@ def _append(files: FileSystem, folder: str, segment: SegmentName, data: bytes) -
     files.sync_folder(folder)
 
 
-def check(place: Place, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]) -> None:
+def check(
+    place: BackupLocation, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]
+) -> None:
     """Read all of a backup as it would be restored, but for the pieces that are `known`.
 
     Raises BadBackup.
@@ -114,7 +116,7 @@ def check(place: Place, backup: Backup, bar: ByteBar, known: dict[str, tuple[Lin
 
 
 def contents(
-    place: Place,
+    place: BackupLocation,
     backup: Backup,
     logs: Mapping[int, LogState],
     bar: ByteBar,
@@ -174,7 +176,7 @@ def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[st
     raise BadBackup(f"{what}: it lacks bytes from {end} on, of {size}")
 
 
-def _read_ahead(place: Place, names: Iterable[str]) -> Iterator[bytes]:
+def _read_ahead(place: BackupLocation, names: Iterable[str]) -> Iterator[bytes]:
     """Read files in order, some at a time."""
     waiting: deque[Future[bytes]] = deque()
     with ThreadPoolExecutor(READS_AHEAD) as readers:

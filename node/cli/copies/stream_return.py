@@ -23,7 +23,7 @@ from ....storage.errors import StorageError
 from ....storage.segments.store import parse_all
 from ..output import ByteBar
 from .catalog import Backup, State, digest
-from .place import Place
+from .location import BackupLocation
 from .restoring import contents
 
 BATCH_RECORDS = 1_000
@@ -80,7 +80,7 @@ class StreamReturn:
     def __init__(
         self,
         client: AsyncClient,
-        place: Place,
+        place: BackupLocation,
         backup: Backup,
         state: State,
         bar: ByteBar,

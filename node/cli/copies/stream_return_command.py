@@ -11,10 +11,10 @@ from ....replication.partitions import partition_name, partitions_of
 from ..connect import connected, json_option, on_loop, server_option
 from ..output import byte_progress, print_json, print_table
 from .catalog import Backup, BadBackup, State, load, names_in, state_of, time_text
-from .onward import Moment
-from .options import MomentType, told, url_argument
+from .location import BackupLocation, place_at
+from .options import RestorePointType, told, url_argument
 from .owners import known_owner, one_owner, owner_option
-from .place import Place, place_at
+from .point_in_time import RestorePoint
 
 if TYPE_CHECKING:
     from ....client import AsyncClient
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 @click.option("target", "--as", metavar="NAME", help="The stream to make, by default STREAM.")
 @click.option(
     "--until",
-    type=MomentType(),
+    type=RestorePointType(),
     metavar="TIME|STREAM:OFFSET",
     help="Take the newest backup from before.",
 )
@@ -42,7 +42,7 @@ async def restore_stream(
     url: str,
     stream: str,
     target: str | None,
-    until: Moment | None,
+    until: RestorePoint | None,
     cluster_id: str | None,
     server: str | None,
     as_json: bool,
@@ -81,7 +81,7 @@ async def restore_stream(
     _tell(backup, target, found, as_json=as_json)
 
 
-async def _owner(client: AsyncClient, place: Place, wanted: str | None) -> str:
+async def _owner(client: AsyncClient, place: BackupLocation, wanted: str | None) -> str:
     """Return whose backups are meant: this cluster's own, if there are any."""
     if wanted:
         return known_owner(place, wanted)
@@ -102,9 +102,9 @@ async def _found(client: AsyncClient, stream: str) -> tuple[str | None, dict[str
 
 
 def _newest_with(
-    place: Place,
+    place: BackupLocation,
     owner: str,
-    until: Moment | None,
+    until: RestorePoint | None,
     name: str,
     identity: str | None,
     starts: Mapping[str, int],

@@ -27,7 +27,7 @@ from ....storage.segments.names import SegmentName
 from ..output import ByteBar
 from .catalog import UNUSED_S, Backup, BadBackup, Piece, load, names_in, save, write_named
 from .chain import Chain, Link
-from .place import Place
+from .location import BackupLocation
 
 PIECE_BYTES = 16 << 20
 """The most that one file has of a segment."""
@@ -57,7 +57,7 @@ class Taken:
     """The others were there already."""
 
 
-async def take(calls: BackupCalls, place: Place, bar: ByteBar) -> Taken:
+async def take(calls: BackupCalls, place: BackupLocation, bar: ByteBar) -> Taken:
     """Raises BadBackup, and what the client and the place raise."""
     copy = _Copy(calls, place, bar)
     for _ in range(ATTEMPTS):
@@ -69,7 +69,7 @@ async def take(calls: BackupCalls, place: Place, bar: ByteBar) -> Taken:
 
 
 class _Copy:
-    def __init__(self, calls: BackupCalls, place: Place, bar: ByteBar) -> None:
+    def __init__(self, calls: BackupCalls, place: BackupLocation, bar: ByteBar) -> None:
         self._calls = calls
         self._place = place
         self._bar = bar
@@ -185,7 +185,7 @@ def _segments(logs: Mapping[int, LogState]) -> Iterator[Piece]:
 Usable = Mapping[tuple[int, SegmentName, int], tuple[Piece, str]]
 
 
-def _usable(place: Place, cluster_id: str) -> Usable:
+def _usable(place: BackupLocation, cluster_id: str) -> Usable:
     """The longest piece that begins at each position, with its name: of the newest backup, or of
     one that was broken off not long ago. Others may be removed at any time.
     """
@@ -223,7 +223,7 @@ def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
     return [name for _, name in kept], wanted._replace(start=start)
 
 
-def _save(place: Place, backup: Backup) -> str:
+def _save(place: BackupLocation, backup: Backup) -> str:
     """Make the backup exist, if all that it needs is still there."""
     name = save(place, backup)
     if not {backup.checkpoint, *backup.pieces} <= place.sizes(backup.cluster_id).keys():

@@ -35,7 +35,7 @@ async def doctor(server: str | None, as_json: bool) -> int:
     """Say whether the cluster is well, and what is wrong if not, the weightiest first.
 
     Exits with 0 if all is fine, with 1 if something needs attention, with 2 if nothing can be
-    appended. Each finding names the page below docs/runbooks that mends it.
+    appended. Each finding names the page below docs/runbooks that repairs it.
     """
     survey = await ask_all(urls_of(server))
     findings = diagnose(survey)

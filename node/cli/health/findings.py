@@ -195,7 +195,7 @@ _Found: TypeAlias = tuple[str, str, str] | None
 def _damage(node: NodeInfo) -> _Found:
     if not node.damaged_places:
         return None
-    reason = f"{node.id} has {node.damaged_places} damaged places, and mends them"
+    reason = f"{node.id} has {node.damaged_places} damaged places, and repairs them"
     return "damage", reason, "damaged-files"
 
 

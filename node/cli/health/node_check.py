@@ -22,8 +22,8 @@ from ....storage.folder.data_folder import LOCK_NAME
 from ...addresses import Address
 from ...config import ConfigError, NodeConfig
 from ...config_sources import changed_texts
-from ...requests.access import root_tokens
-from ...requests.certificates import certificates_of
+from ...requests.admission.access import root_tokens
+from ...requests.admission.certificates import certificates_of
 
 OK, ATTENTION, FAILED = range(3)
 """Exit codes, too: 0 it would start, 1 look at something, 2 it could not start."""

@@ -12,7 +12,7 @@ from msgspec import UNSET, UnsetType
 from ....replication.limits import LimitUse
 from ...addresses import Address, is_loopback, parse_address
 from ...nearest import unknown
-from ...requests.access import Caller
+from ...requests.admission.access import Caller
 from ...requests.problems import invalid
 from ...requests.queries import Query, WriteQuery
 from ...setting_values import NODE_ID

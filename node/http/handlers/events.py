@@ -31,11 +31,11 @@ from ....replication.errors import (
 )
 from ....replication.types import StreamInfo
 from ....storage.batches.record import StoredRecord
-from ...requests.freshness import before_refusing, with_stream
-from ...requests.pages import Page, TextRecord, as_text, end_offset, first_offset, read_page
+from ...requests.admission.turns import bytes_us, page_us
 from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery
-from ...requests.turns import bytes_us, page_us
+from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.pages import Page, TextRecord, as_text, end_offset, first_offset, read_page
 from ..answers import accepted, begin, delivering
 from ..bodies import BATCHES, JSON, MSGPACK
 from ..request import Request, reach_level, waiting
@@ -214,7 +214,7 @@ class EventStream:
         wanted = msgspec.structs.replace(self._query, limit=limit, max_bytes=INTEGER_MAX)
         count = min(self._info().high_watermark - self._offset, limit)
         if count > 0:
-            await self._context.turns.take(self._request.place.share, page_us(count))
+            await self._context.turns.take(self._request.slot.share, page_us(count))
         bytes_max = min(self._query.max_bytes, _PAGE_BYTES)
         wait_ms = max(0, math.ceil((self._beat_at - _now()) * 1000))
         try:
@@ -277,7 +277,7 @@ class EventStream:
         caller.charge(len(events))
         if pause_s := caller.wait_s():
             await asyncio.sleep(pause_s)
-        await self._context.turns.take(self._request.place.share, bytes_us(len(events)))
+        await self._context.turns.take(self._request.slot.share, bytes_us(len(events)))
 
     def _info(self) -> StreamInfo:
         return self._context.live_replica().reads.stream(self._stream.name, self._stream.id)

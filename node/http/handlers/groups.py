@@ -14,10 +14,10 @@ from ....replication.errors import UnknownGroup
 from ....replication.limits import LIMITS
 from ....replication.state.groups import unknown_group
 from ....replication.types import GroupInfo, OffsetCommit
-from ...requests.access import Caller
-from ...requests.freshness import before_refusing, with_stream
+from ...requests.admission.access import Caller
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LeaseQuery, LevelQuery, StreamQuery, WriteQuery
+from ...requests.reads.freshness import before_refusing, with_stream
 from ..answers import answer, encoded
 from ..request import Request, reach_level
 

@@ -8,7 +8,7 @@ import msgspec
 from aiohttp import web
 
 from ....replication.measures import DamagedPlace
-from ...requests.context import Context
+from ...requests.admission.context import Context
 from ...requests.problems import Problem
 from ..answers import answer
 from ..request import Request
@@ -26,7 +26,7 @@ class Ready(msgspec.Struct, omit_defaults=True):
     status: Literal["ready"]
     """Always the same: else the answer is a problem."""
     damaged: list[DamagedPlace] = []
-    """Records that are being mended, the first ten places."""
+    """Records that are being repaired, the first ten places."""
 
 
 async def livez(request: Request) -> web.Response:
@@ -41,7 +41,7 @@ async def readyz(request: Request) -> web.Response:
     """Say whether the node has a leader and has caught up.
 
     If not, `reason` says why, and `waits_for` names the nodes that are needed and missing. A node
-    that mends damaged records serves all the rest, and lists them as `damaged`. Where a token is
+    that repairs damaged records serves all the rest, and lists them as `damaged`. Where a token is
     needed, all but yes or no is for admins.
     """
     context = request.context
@@ -70,5 +70,5 @@ def why_not_ready(context: Context) -> str | None:
     if not replica.status.is_member:
         return "not_a_member"
     if replica.status.leader_id is None:
-        return "founding" if replica.status.is_founding else "no_leader"
+        return "founding" if replica.status.is_bootstrapping else "no_leader"
     return None if replica.status.ready else "catching_up"

@@ -11,9 +11,9 @@ from msgspec import Meta
 from ....replication.errors import UnknownIndex
 from ....replication.state.index_definitions import IndexInfo
 from ....storage.indexes.values import source_of
-from ...requests.freshness import before_refusing, with_stream
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
+from ...requests.reads.freshness import before_refusing, with_stream
 from ..answers import answer
 from ..request import Request, reach_level
 

@@ -14,12 +14,12 @@ from ....replication.errors import UnknownGroup
 from ....replication.open_jobs import JobInfo
 from ....replication.types import JobsWork, LeasedJobs, ReturnedJobs
 from ....storage.batches.record import StoredRecord
-from ...requests.freshness import before_refusing, with_stream
-from ...requests.jobs import DeadLetters, Failed, WorkerCall, send_again
 from ...requests.names import checked_name
-from ...requests.pages import R, TextRecord
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
+from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.pages import R, TextRecord
+from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, send_again
 from ..answers import answer, deliver
 from ..request import Request, reach_level, waiting
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
@@ -85,7 +85,7 @@ class ResendBody(msgspec.Struct, forbid_unknown_fields=True):
     """Offset of the dead letter in the stream that is named."""
 
 
-class Job(msgspec.Struct, Generic[R], frozen=True, gc=False):
+class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
     attempt: int
     """1 the first time that it is handed out."""
     record: R
@@ -99,7 +99,7 @@ class Jobs(msgspec.Struct, Generic[R]):
     """Say it with what became of these jobs; null: there are none."""
     expires_in_ms: int
     """Then others get them, unless they are done, or kept for longer."""
-    jobs: Sequence[Job[R]]
+    jobs: Sequence[LeasedJob[R]]
     """Its own for now, in order of their offsets."""
     lost: list[int]
     """Records that are not its own any more: it had them for too long, and others got them."""
@@ -162,7 +162,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
     try:
         taken, attempts = handed.taken, dict(handed.taken.jobs)
         records: Sequence[TextRecord | StoredRecord] = await answered(request, [*handed.records])
-        jobs = [Job(attempts[record.offset], record) for record in records]
+        jobs = [LeasedJob(attempts[record.offset], record) for record in records]
         response = answer(
             request,
             Jobs(

@@ -29,8 +29,8 @@ from ....replication.levels import build_version
 from ....replication.measures import Durations, Vitals
 from ....replication.replica import Replica
 from ....replication.types import ClusterStatus
-from ...requests.access import Caller
-from ...requests.context import Context
+from ...requests.admission.access import Caller
+from ...requests.admission.context import Context
 from ..request import Request
 from .health import why_not_ready
 from .member_metrics import peers, voters
@@ -330,12 +330,12 @@ def _damage(vitals: Vitals) -> Iterator[Metric]:
         "cute_unmended_places",
         "Of these, the ones no other node could help with so far. /readyz names each, and"
         " what became of the copies.",
-        vitals.unmended_places,
+        vitals.unrepaired_places,
     )
     yield _counter(
         "cute_repaired_bytes",
         "Written in the place of damaged ones. If it rises, this node's disk loses bytes.",
-        measures.mended_bytes,
+        measures.repaired_bytes,
     )
     yield _counter(
         "cute_scrubbed_bytes",

@@ -26,9 +26,12 @@ from msgspec import UNSET, UnsetType
 from ....common.headers import HEADER_LIST
 from ....replication.types import StreamInfo
 from ....storage.batches.record import StoredRecord
-from ...requests.downward import read_page_down
-from ...requests.freshness import check_lag, with_stream
-from ...requests.pages import (
+from ...requests.admission.turns import PAGE_US, page_us
+from ...requests.problems import invalid
+from ...requests.queries import ReadQuery
+from ...requests.reads.downward import read_page_down
+from ...requests.reads.freshness import check_lag, with_stream
+from ...requests.reads.pages import (
     Page,
     R,
     TextRecord,
@@ -38,9 +41,6 @@ from ...requests.pages import (
     first_offset,
     read_page,
 )
-from ...requests.problems import invalid
-from ...requests.queries import ReadQuery
-from ...requests.turns import PAGE_US, page_us
 from ..answers import answer, deliver, prefers_batches, prefers_msgpack
 from ..bodies import BATCHES
 from ..request import Request, partitions_of, reach_level, waiting
@@ -85,7 +85,7 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
     context = request.context
     await reach_level(request, query)
     info = await with_stream(context, name, query.stream_id)
-    await context.turns.take(request.place.share, _cost_us(request, info, query))
+    await context.turns.take(request.slot.share, _cost_us(request, info, query))
     info = await with_stream(context, name, query.stream_id)  # that may have taken a while
     if query.order == "desc":
         page = await read_page_down(context, info, query)

@@ -15,15 +15,15 @@ from ....common.headers import merged, to_stored
 from ....common.moments import due_header, due_ms, looks_like_seconds, to_ms
 from ....replication.types import Append, ProducerStamp
 from ....storage.batches.record import Record, encode_records, record_size
-from ...requests.appends import Sent, append_of
-from ...requests.compression import compressed
-from ...requests.conditions import Condition, conditions_of, given_bytes, records_excluded
-from ...requests.context import Context
-from ...requests.freshness import LEVEL_TIMEOUT_S, with_stream
+from ...requests.admission.context import Context
 from ...requests.names import checked_key
-from ...requests.pages import check_unit
 from ...requests.problems import Problem, invalid
 from ...requests.queries import INTEGER_MAX, AppendQuery, Count, Query
+from ...requests.reads.freshness import LEVEL_TIMEOUT_S, with_stream
+from ...requests.reads.pages import check_unit
+from ...requests.writes.appends import Sent, append_of
+from ...requests.writes.compression import compressed
+from ...requests.writes.conditions import Condition, conditions_of, given_bytes, records_excluded
 from ...stream_settings import ENCODED_BYTES_MAX, RECORDS_MAX
 from ..answers import answer
 from ..bodies import BATCHES

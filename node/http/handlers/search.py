@@ -15,11 +15,11 @@ from ....replication.errors import UnknownIndex, UnknownKey
 from ....replication.search.terms import Asked
 from ....storage.batches.record import StoredRecord
 from ....storage.indexes.values import TermType
-from ...requests.context import Context
-from ...requests.freshness import before_refusing, check_lag, with_stream
+from ...requests.admission.context import Context
 from ...requests.names import checked_index
-from ...requests.pages import R, TextRecord, as_packed, as_text
 from ...requests.queries import Count, StreamQuery
+from ...requests.reads.freshness import before_refusing, check_lag, with_stream
+from ...requests.reads.pages import R, TextRecord, as_packed, as_text
 from ..answers import answer, deliver, prefers_msgpack
 from ..request import Request, partitions_of, reach_level
 from .reads import answered

@@ -8,7 +8,7 @@ from typing import Final
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from ....replication.replica import Replica
-from ...requests.access import Caller
+from ...requests.admission.access import Caller
 
 INDEXES_TOLD: Final = 20
 """Indexes that are measured by name: those furthest behind."""

@@ -12,9 +12,9 @@ from msgspec import Meta
 from ....replication.errors import StreamExists
 from ....replication.partitions import PARTITIONS_MAX
 from ....replication.types import StreamConfig, StreamInfo
-from ...requests.freshness import with_stream
 from ...requests.problems import Difference, Problem, invalid
 from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
+from ...requests.reads.freshness import with_stream
 from ...stream_settings import (
     Given,
     SettingNotBuilt,

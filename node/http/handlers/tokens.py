@@ -11,7 +11,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from ....replication.state.tokens import Role, Token
-from ...requests.access import OWN_NAMES, digest_of
+from ...requests.admission.access import OWN_NAMES, digest_of
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery
 from ..answers import answer

@@ -11,12 +11,12 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from ....replication.types import Append, DoneJobs, OffsetCommit, Transaction
-from ...requests.access import Caller
-from ...requests.compression import compressed
-from ...requests.context import Context
+from ...requests.admission.access import Caller
+from ...requests.admission.context import Context
 from ...requests.names import checked_name
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
+from ...requests.writes.compression import compressed
 from ...stream_settings import RECORDS_MAX
 from ..answers import answer
 from ..request import Request

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ....common.units import MiB
-from ...requests.context import Budget, Context
+from ...requests.admission.context import Budget, Context
 from ...requests.problems import Problem
 from ..protocol.errors import (
     GROUP_FULL,

@@ -23,7 +23,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from ....common.units import KiB
-from ...requests.context import Budget
+from ...requests.admission.context import Budget
 from ..protocol.errors import (
     FENCED_INSTANCE_ID,
     ILLEGAL_GENERATION,
@@ -42,7 +42,7 @@ MEMBER_BYTES: Final = 3 * KiB
 """Counted for each member, and for each id that was promised, beside what it says."""
 PROTOCOLS_MAX: Final = 100
 """Of one member."""
-GATHER_S: Final = 0.1
+INITIAL_DELAY_S: Final = 0.1
 """So long the first member waits for others, also after a failover."""
 
 
@@ -99,7 +99,7 @@ class Group:
         """Ids that newcomers were given and have not joined under yet."""
         self._timer: asyncio.TimerHandle | None = None
         """Ends JOINING and SYNCING, whoever is missing."""
-        self._is_gathering = False
+        self._is_in_initial_delay = False
         """Others may come soon."""
 
     # ---- who comes
@@ -241,20 +241,22 @@ class Group:
         if self.state == JOINING:
             return
         self._tell_waiting(Refusal(REBALANCE_IN_PROGRESS, "join again"))
-        self._is_gathering = self.state == EMPTY
+        self._is_in_initial_delay = self.state == EMPTY
         self.state = JOINING
-        self._end_after(GATHER_S if self._is_gathering else self._patience_s(), self._agree)
+        self._end_after(
+            INITIAL_DELAY_S if self._is_in_initial_delay else self._patience_s(), self._agree
+        )
 
     def _look(self) -> None:
         """Has everybody joined?"""
-        if self.state != JOINING or self._is_gathering or self._promised:
+        if self.state != JOINING or self._is_in_initial_delay or self._promised:
             return
         if all(member.waits for member in self.members.values()):
             self._agree()
 
     def _agree(self) -> None:
         """Go on with those who have joined. A static member may still come."""
-        self._is_gathering = False
+        self._is_in_initial_delay = False
         for member in [each for each in self.members.values() if not each.waits]:
             if member.instance is None:
                 self._remove(member)

@@ -14,8 +14,8 @@ from ....storage.batches.batch import Batch
 from ....storage.batches.codec import CODEC_KAFKA
 from ....storage.batches.kafka_batch import kafka_parts
 from ....storage.filesystem import Buffer
+from ...requests.admission.turns import PAGE_US
 from ...requests.problems import Problem
-from ...requests.turns import PAGE_US
 from ..calls import Call
 from ..protocol.errors import refusal_of
 from ..protocol.fields import Values

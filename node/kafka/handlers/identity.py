@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ...requests.freshness import caller_of
 from ...requests.problems import Problem
+from ...requests.reads.freshness import caller_of
 from ..calls import Call
 from ..protocol.errors import NONE, SASL_AUTHENTICATION_FAILED, UNSUPPORTED_SASL_MECHANISM
 from ..protocol.fields import Values

@@ -17,7 +17,7 @@ from ....storage.batches.kafka import (
     header_of,
     parse_kafka_batch,
 )
-from ...requests.kafka_appends import kafka_append
+from ...requests.writes.kafka_appends import kafka_append
 from ..calls import Call, Outcome
 from ..protocol.errors import INVALID_REQUIRED_ACKS, Refusal, refusal_of
 from ..protocol.fields import Values

@@ -7,7 +7,7 @@ import ssl
 from contextlib import closing
 from typing import Final
 
-from ...requests.context import Context
+from ...requests.admission.context import Context
 from ..broker import address_in
 from ..calls import Call
 from ..protocol.envelope import SIZE, answer_of, bytes_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
-from ...requests.access import STRANGER
+from ...requests.admission.access import STRANGER
 from ...requests.problems import Problem
 from ..acts import note_act
 from ..calls import Call, Outcome

@@ -58,7 +58,7 @@ from ...types import LeasedJobs, Receipt, TransactionReceipt
 from .job_model import GROUP, STREAM, JobModel
 
 GroupCommand = CommitOffset | AcquireLease | ReleaseLease | OfferJobs | WorkJobs
-Place = tuple[str, str]
+GroupAndStream = tuple[str, str]
 """Group and stream."""
 Verdict = type[Refused] | None
 """Which refusal the rules ask for."""
@@ -83,8 +83,8 @@ class GroupModel:
         """Every commit that counted: index, group, stream, offset."""
         self.jobs = JobModel(violate)
         self._violate = violate
-        self._held: dict[Place, Held] = {}
-        self._past: defaultdict[Place, list[tuple[int, Held | None]]] = defaultdict(list)
+        self._held: dict[GroupAndStream, Held] = {}
+        self._past: defaultdict[GroupAndStream, list[tuple[int, Held | None]]] = defaultdict(list)
         """What became of each place, by index."""
         self._ends: dict[str, int] = {}
         """The next offset of each stream there is."""
@@ -127,7 +127,7 @@ class GroupModel:
         if shown != due:
             self._violate("groups differ", f"{where} at {index}: {shown} instead of {due}")
 
-    def _at(self, place: Place, index: int) -> Held | None:
+    def _at(self, place: GroupAndStream, index: int) -> Held | None:
         past = self._past[place]
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
@@ -203,7 +203,7 @@ class GroupModel:
             self._time_ms += max(0, timestamp - self._told_ms)
         self._told_ms = timestamp
 
-    def _put(self, place: Place, held: Held | None) -> None:
+    def _put(self, place: GroupAndStream, held: Held | None) -> None:
         if held is None or held == _NOTHING:
             self._held.pop(place, None)
             held = None

@@ -246,7 +246,7 @@ class Faults:
     def _intact(self, config: Config) -> set[str]:
         """The voters that still have the disks they count with."""
         voters, nodes = config.voters(), self._world.nodes
-        return {node for node in voters if nodes[node].incarnation == voters[node]}
+        return {node for node in voters if nodes[node].disk_id == voters[node]}
 
     def _change(self, leader: SimNode | None, plan: Callable[[Config], Config]) -> None:
         """As long as a majority of the voters there will be have the disks they count with."""

@@ -47,7 +47,7 @@ class FolderRot:
         if not found:
             return
         path, file = self._rng.choice(found)
-        end = file.still_size if path != files[-1][0] else _vouched_bytes(node, path, file)
+        end = file.still_size if path != files[-1][0] else _known_durable_bytes(node, path, file)
         if end:
             self._strike(node, path, file, end)
 
@@ -58,7 +58,7 @@ class FolderRot:
     def strike_mark(self, node: SimNode) -> None:
         self._strike_name(node, f"{DATA}/{self._rng.choice(('node', 'format'))}")
 
-    def is_mended(self) -> bool:
+    def is_repaired(self) -> bool:
         return not any(map(_has_bad_checkpoint, self._world.nodes.values()))
 
     def _strike_name(self, node: SimNode, path: str) -> None:
@@ -79,16 +79,16 @@ def _has_recovered(struck: StruckFolder) -> bool:
     return struck.node.process is not None and struck.node.life > struck.life
 
 
-def _vouched_bytes(node: SimNode, path: str, file: FileNode) -> int:
+def _known_durable_bytes(node: SimNode, path: str, file: FileNode) -> int:
     """How much of the newest log file a later frame calls durable."""
     disk = node.disk.synced_only(without="streams")
     opened = disk.open(path)
     reader = WalFrameReader(opened, read_seed(opened), position=0)
-    vouched = 0
+    known_durable = 0
     while reader.position < file.still_size and reader.next() is not None:
         if reader.position <= file.still_size:
-            vouched = reader.vouched
-    return vouched
+            known_durable = reader.known_durable
+    return known_durable
 
 
 def _has_bad_checkpoint(node: SimNode) -> bool:

@@ -91,7 +91,7 @@ class Rot:
             file.rot(position, noise(self._rng, self._rng.choice((1, 8, 100))))
             self._world.trace.add(f"an index rots at {position} of {node.id}{path}")
 
-    def is_mended(self) -> bool:
+    def is_repaired(self) -> bool:
         return not any(self.describe())
 
     def describe(self) -> Iterator[str]:

@@ -18,7 +18,7 @@ class Machine:
         self.id = node_id
         self.process: Process | None = None
         self.disks = 0
-        self.incarnation = ""
+        self.disk_id = ""
         """Of its data folder."""
         self.disk: SimDisk
         self._unmounted: SimDisk | None = None
@@ -32,7 +32,7 @@ class Machine:
         """Everything on the disk is lost; no process runs."""
         assert self.process is None
         self.disks += 1
-        self.incarnation = ""
+        self.disk_id = ""
         self._lose_indexes()
         self.disk = SimDisk(Random(f"disk {self.id} {self.disks} {seed}"))
 
@@ -45,7 +45,7 @@ class Machine:
         """Begin another cluster with a copy of some disk of this machine. No process runs."""
         self.new_disk(self._world.seed)
         self.disk, copy.is_usable = copy, True
-        cluster = {node: (node, 0) for node in self._world.founders}
+        cluster = {node: (node, 0) for node in self._world.initial_members}
         force(DATA, self.id, cluster, cluster_id, files=copy)
         copy.is_usable = False
 

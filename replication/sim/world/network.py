@@ -191,7 +191,7 @@ class Network:
         self._outbound[source.id, peer] = connection
         self._trace.add(f"{source.id}→{peer} connected")
         members, address = source.members, (source.id, 0)
-        identity = (members.incarnation, address, members.index, peer)
+        identity = (members.disk_id, address, members.index, peer)
         hello = Hello(
             PROTOCOL,
             source.id,
@@ -200,7 +200,7 @@ class Network:
             *identity,
             source.level,
             None,
-            members.may_found,
+            members.may_bootstrap,
         )
         self._send(connection, hello)
         source.enter(partial(source.inbox.connected, peer))

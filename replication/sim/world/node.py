@@ -97,7 +97,7 @@ class SimNode(Machine):
         finally:
             self._world.clock = previous
             self.disk.is_usable = False
-        self.incarnation = self.process.recovered.folder.incarnation
+        self.disk_id = self.process.recovered.folder.disk_id
         for _, damage in self.process.recovered.stream_files.found_damaged:
             self._check_damage(damage)
         self._world.checks.started(self.id)
@@ -124,14 +124,14 @@ class SimNode(Machine):
         self.start_after(0.3)
 
     def _config(self) -> ReplicaConfig:
-        peers = {peer: (peer, 0) for peer in self._world.founders if peer != self.id}
-        is_replaced = self.disks > 1 and self._world.mode.founders is not None
+        peers = {peer: (peer, 0) for peer in self._world.initial_members if peer != self.id}
+        is_replaced = self.disks > 1 and self._world.mode.initial_members is not None
         return ReplicaConfig(
             id=self.id,
             data=DATA,
             raft_address=(self.id, 0),
             peers=peers,
-            joins=self.id not in self._world.founders or is_replaced,
+            joins=self.id not in self._world.initial_members or is_replaced,
             timing=self._world.mode.timing,
             limits=self._limits,
             index_folder=self._index_folder,
@@ -297,7 +297,7 @@ class SimNode(Machine):
 
     def job_failed(self, error: BaseException) -> None:
         if isinstance(error, DamagedBatch):
-            return  # a reader has it mended
+            return  # a reader has it repaired
         if isinstance(error, Damaged) and DAMAGE & self._world.mode.faults.keys():
             return  # a log that cannot be read is set aside
         if self.process is not None and isinstance(error, (OSError, Damaged, Poisoned)):

@@ -10,7 +10,7 @@ from functools import partial
 from random import Random
 from typing import Any, Protocol, TypeVar
 
-from ...runtime.runtime import Done, Lane
+from ...runtime.runtime import Done, WorkerThread
 from .clock import NodeClock
 from .disk import SimDisk, Stopped
 from .scheduler import Scheduler, Step
@@ -62,7 +62,9 @@ class SimRuntime:
         self._rng = rng
         self._fsync_s = fsync_s
         self._wall_ms = wall_ms
-        self._lanes: dict[Lane, deque[Step]] = {lane: deque() for lane in Lane}
+        self._threads: dict[WorkerThread, deque[Step]] = {
+            thread: deque() for thread in WorkerThread
+        }
 
     def wall_ms(self) -> int:
         return self._wall_ms()
@@ -75,33 +77,35 @@ class SimRuntime:
         step = partial(self._host.enter, callback, self._life)
         self._scheduler.at(self._clock.virtual(when) + late_s, step)
 
-    def run(self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]) -> None:
-        waiting = self._lanes[lane]
-        waiting.append(partial(self._execute, lane, job, done))
+    def run(
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
+    ) -> None:
+        waiting = self._threads[thread]
+        waiting.append(partial(self._execute, thread, job, done))
         if len(waiting) == 1:
-            self._begin(lane)
+            self._begin(thread)
 
     def may_wait(self, seconds: float) -> bool:
         """By chance: `seconds` were measured by the real clock."""
         return self._rng.random() < QUICK_SHARE
 
     def run_quickly(
-        self, lane: Lane, job: Callable[[], T], done: Callable[[Future[T]], None]
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
         """Do the job now, or later as `run` does. A process that is to be stopped in the middle of
         a write does it later.
         """
         is_quick = not self.disk_slow_s and self._disk.stop_after is None
-        if self._lanes[lane] or not is_quick or self._rng.random() >= QUICK_SHARE:
-            self.run(lane, job, done)
+        if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
+            self.run(thread, job, done)
             return None
         return self._done(job)
 
     def token(self) -> str:
         return f"{self._rng.getrandbits(128):032x}"
 
-    def _begin(self, lane: Lane) -> None:
-        step = partial(self._host.enter, self._lanes[lane][0], self._life)
+    def _begin(self, thread: WorkerThread) -> None:
+        step = partial(self._host.enter, self._threads[thread][0], self._life)
         self._scheduler.after(self._latency(), step)
 
     def _latency(self) -> float:
@@ -110,13 +114,15 @@ class SimRuntime:
         return 0.0001 + varying_s + self.disk_slow_s / 2
 
     def _execute(
-        self, lane: Lane, job: Callable[[], Any], done: Callable[[Future[Any]], None]
+        self, thread: WorkerThread, job: Callable[[], Any], done: Callable[[Future[Any]], None]
     ) -> None:
         future = self._done(job)
         if isinstance(future.exception(), Stopped):
             self._host.stopped_writing()
             return
-        hand_back = partial(self._host.enter, partial(self._finish, lane, future, done), self._life)
+        hand_back = partial(
+            self._host.enter, partial(self._finish, thread, future, done), self._life
+        )
         self._scheduler.after(self._latency(), hand_back)
 
     def _done(self, job: Callable[[], Any]) -> Future[Any]:
@@ -126,11 +132,13 @@ class SimRuntime:
         finally:
             self._disk.is_usable = False
 
-    def _finish(self, lane: Lane, future: Future[Any], done: Callable[[Future[Any]], None]) -> None:
-        waiting = self._lanes[lane]
+    def _finish(
+        self, thread: WorkerThread, future: Future[Any], done: Callable[[Future[Any]], None]
+    ) -> None:
+        waiting = self._threads[thread]
         waiting.popleft()
         if waiting:
-            self._begin(lane)
+            self._begin(thread)
         done(future)
         error = future.exception()
         if error is not None:

@@ -30,7 +30,7 @@ class World:
             delay_s_min=mode.delay_s_min,
         )
         self.node_ids = [f"n{number}" for number in range(mode.nodes)]
-        self.founders = self.node_ids[: mode.founders]
+        self.initial_members = self.node_ids[: mode.initial_members]
         """Those that begin the cluster."""
         self.checks: Watcher
         self.is_healing = False

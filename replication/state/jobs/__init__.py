@@ -28,14 +28,14 @@ from ....storage.numbers import Number
 from ...limits import LIMITS
 from ...open_jobs import JobCounts
 from ..stream import Stream
-from .queue import Job, JobQueue
+from .queue import JobQueue, OpenJob
 
 OPEN_SHARE = 1_000
 """A group may have so many open in a stream, however many others have, from feature level 6 on."""
 ROWS_PER_SECTION = 1_000
 
 
-QueueRow: TypeAlias = tuple[str, str, Number, list[tuple[Number, Job]]]
+QueueRow: TypeAlias = tuple[str, str, Number, list[tuple[Number, OpenJob]]]
 """Group, stream, where to go on reading, and open records."""
 
 
@@ -99,7 +99,7 @@ class JobTable:
 
     # ---- the checkpoint
 
-    def dump(self) -> list[tuple[str, str, int, dict[int, Job]]]:
+    def dump(self) -> list[tuple[str, str, int, dict[int, OpenJob]]]:
         """In an instant, for `sections_of`."""
         return [
             (group, stream, queue.read_to, queue.open.copy())
@@ -111,7 +111,7 @@ class JobTable:
             self.begin(group, stream, read_to).load(jobs)
 
 
-def sections_of(dumped: list[tuple[str, str, int, dict[int, Job]]]) -> Iterator[JobRows]:
+def sections_of(dumped: list[tuple[str, str, int, dict[int, OpenJob]]]) -> Iterator[JobRows]:
     for group, stream, read_to, jobs in dumped:
         rows = iter(jobs.items())
         part = list(islice(rows, ROWS_PER_SECTION))

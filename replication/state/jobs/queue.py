@@ -22,7 +22,7 @@ COUNTED = 2
 """All workers that fell silent with the record are in its attempts."""
 
 
-class Job(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """An open record. Never changed, only replaced, so that a snapshot may hold on to it."""
 
     key: Number
@@ -48,7 +48,7 @@ class JobQueue:
     def __init__(self, start: int) -> None:
         self.read_to = start
         """Everything below it is open or done."""
-        self.open: dict[int, Job] = {}
+        self.open: dict[int, OpenJob] = {}
         """By offset, in order."""
         # All that follows is made of `open`. The heaps may hold what is out of date, too.
         self._free: list[int] = []
@@ -85,7 +85,7 @@ class JobQueue:
         self._told_at = at
         return bool(self._free) or (at is not None and (told_at is None or at < told_at))
 
-    def held(self, now: int) -> Job | None:
+    def held(self, now: int) -> OpenJob | None:
         """A record that some worker has, if there is one."""
         return next((job for job in self.open.values() if job.lease and job.free_at > now), None)
 
@@ -103,14 +103,14 @@ class JobQueue:
             room -= 1
             self.read_to = offset + 1
             free_at = later(now, delay_ms) if delay_ms else now
-            is_first = self._add(offset, Job(key, free_at))
+            is_first = self._add(offset, OpenJob(key, free_at))
             if is_first and delay_ms:
                 self._put_off(free_at, [offset])
             elif is_first:
                 heappush(self._free, offset)
         self.read_to = max(self.read_to, offer.end)
 
-    def _add(self, offset: int, job: Job) -> bool:
+    def _add(self, offset: int, job: OpenJob) -> bool:
         """Returns whether it waits for no other one of its key."""
         self.open[offset] = job
         self._leased_count += job.lease > 0
@@ -130,16 +130,16 @@ class JobQueue:
 
     def take(
         self, command: WorkJobs, lease: int, now: int, until: int, *, has_suspects: bool
-    ) -> dict[int, Job]:
+    ) -> dict[int, OpenJob]:
         """Hand out as many records as the worker wants, at most; returns them by their offsets."""
-        taken: dict[int, Job] = {}
+        taken: dict[int, OpenJob] = {}
         while len(taken) < command.take and self._free:
             offset = heappop(self._free)
             job = self.open.get(offset)
             if job is not None and job.free_at <= now:
                 self._leased_count += not job.lease
                 attempts, doubt = _judged(job) if has_suspects else (job.attempts + 1, NO_DOUBT)
-                taken[offset] = self.open[offset] = Job(
+                taken[offset] = self.open[offset] = OpenJob(
                     job.key,
                     until,
                     min(attempts, NUMBER_MAX),
@@ -202,7 +202,7 @@ class JobQueue:
                 attempts, doubt = job.attempts, NO_DOUBT
                 if not returned.is_tried:
                     attempts, doubt = attempts - 1, job.doubt
-                self.open[offset] = Job(job.key, free_at, attempts, 0, job.member, doubt=doubt)
+                self.open[offset] = OpenJob(job.key, free_at, attempts, 0, job.member, doubt=doubt)
                 self._leased_count -= 1
                 own.append(offset)
         self._put_off(free_at, own)
@@ -252,7 +252,7 @@ class JobQueue:
         self._later_count = len(self._later)
         heapify(self._later)
 
-    def load(self, rows: Iterable[tuple[int, Job]]) -> None:
+    def load(self, rows: Iterable[tuple[int, OpenJob]]) -> None:
         for offset, job in rows:
             if self._add(offset, job):
                 self._put_off(job.free_at, [offset])
@@ -304,7 +304,7 @@ class JobQueue:
         ]
 
 
-def _judged(job: Job) -> tuple[int, int]:
+def _judged(job: OpenJob) -> tuple[int, int]:
     """Return the attempts at a record with the one that begins now, and the doubt about it."""
     if not job.lease:  # its last worker gave it back, if there was one
         return job.attempts + 1, job.doubt
@@ -318,7 +318,7 @@ def later(now: int, delay_ms: int) -> int:
     return min(now + delay_ms, NUMBER_MAX)
 
 
-def _state_of(job: Job, now: int, *, is_blocked: bool) -> str:
+def _state_of(job: OpenJob, now: int, *, is_blocked: bool) -> str:
     if is_blocked:
         return "blocked"
     if job.free_at <= now:

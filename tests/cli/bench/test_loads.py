@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
-from cute_logger.node.cli.bench.case import Case, Job, Kind
+from cute_logger.node.cli.bench.case import Assignment, Case, Kind
 from cute_logger.node.cli.bench.loads import due_times, run_job
 from cute_logger.node.cli.bench.share import Share
 from cute_logger.node.cli.bench.target import Acknowledged, Sender, Target
@@ -71,13 +71,13 @@ async def play(
     records: int = 0,
     begins_at: float | None = None,
 ) -> Share:
-    def open_target(servers: Sequence[str], job: Job) -> Target:
+    def open_target(servers: Sequence[str], job: Assignment) -> Target:
         return log
 
     async def started() -> float:
         return begins_at or time.monotonic()
 
-    job = Job(case.kind, role, ["http://a"], ["s"], case, case.rate, records)
+    job = Assignment(case.kind, role, ["http://a"], ["s"], case, case.rate, records)
     return await run_job(job, open_target, started)
 
 

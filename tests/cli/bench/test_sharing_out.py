@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.node.cli.bench.case import Case, Job, Kind, fill_of, jobs_of
+from cute_logger.node.cli.bench.case import Assignment, Case, Kind, fill_of, jobs_of
 from cute_logger.node.cli.bench.share import Share, outcome_of
 
 SERVERS = ["http://a", "http://b", "http://c"]
@@ -45,7 +45,7 @@ def test_what_is_caught_up_is_filled_in_before() -> None:
 
 def test_a_job_survives_the_way_to_its_worker() -> None:
     (job, _) = jobs_of(FIXED, SERVERS, ["s0", "s1", "s2"])
-    assert Job.from_dict(json.loads(json.dumps(job.to_dict()))) == job
+    assert Assignment.from_dict(json.loads(json.dumps(job.to_dict()))) == job
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""Copies of damaged batches that come from other nodes: `Log.mend`, `storage.mending`."""
+"""Copies of damaged batches that come from other nodes: `Log.mend`, `storage.repairing`."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def target(data: bytes) -> None:
             offset = choices.below(state.log_end_offset + 2)
             if choices.flag() and (damage := _damage_in(log)) is not None:
                 offset = damage.offset
-            _mend(log, offset, _copy(written, offset, choices))
+            _repair(log, offset, _copy(written, offset, choices))
         wanted = {batch.base_offset: bytes(batch.data) for batch in written}
         assert _readable(log).items() <= wanted.items(), "what was never written is served"
 
@@ -67,12 +67,12 @@ def _copy(written: list[Batch], offset: int, choices: Choices) -> bytes:
     return right
 
 
-def _mend(log: Log, offset: int, data: bytes) -> None:
+def _repair(log: Log, offset: int, data: bytes) -> None:
     """A copy is taken, or refused with a typed error and nothing the worse for it."""
     before = _readable(log)
     with contextlib.suppress(BadCopy, DamagedBatch, OffsetOutOfRange):
         log.mend(offset, data)
-    assert before.items() <= _readable(log).items(), "mending made something worse"
+    assert before.items() <= _readable(log).items(), "repairing made something worse"
 
 
 def _readable(log: Log) -> dict[int, bytes]:

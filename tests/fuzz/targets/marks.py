@@ -34,7 +34,7 @@ def target(data: bytes) -> None:
         case 0:
             disk.put(f"{_FOLDER}/node", choices.rest())
         case 1:
-            mark = encode_mark(NodeMark(id="a", incarnation=choices.text(), cluster_id="c"))
+            mark = encode_mark(NodeMark(id="a", disk_id=choices.text(), cluster_id="c"))
             disk.put(f"{_FOLDER}/node", mark)
             _check_flip(mark, choices.below(8 * len(mark)))
         case _:
@@ -69,14 +69,12 @@ def _check(disk: Disk) -> None:
     except (Damaged, WrongFormat):
         return
     folder.close()
-    hello = Hello(
-        PROTOCOL, "a", folder.cluster_id, None, folder.incarnation, ("127.0.0.1", 1), 0, "b"
-    )
+    hello = Hello(PROTOCOL, "a", folder.cluster_id, None, folder.disk_id, ("127.0.0.1", 1), 0, "b")
     _, body = encode_frame(hello)
     assert decode_message(memoryview(body), xxhash.xxh3_64_intdigest(body)) == hello
     again = DataFolder.open(_FOLDER, "a", disk)
-    assert (again.incarnation, again.cluster_id) == (folder.incarnation, folder.cluster_id)
+    assert (again.disk_id, again.cluster_id) == (folder.disk_id, folder.cluster_id)
     again.keep_cluster_id("c")
     again.close()
     third = DataFolder.open(_FOLDER, "a", disk)
-    assert (third.incarnation, third.cluster_id) == (folder.incarnation, "c")
+    assert (third.disk_id, third.cluster_id) == (folder.disk_id, "c")

@@ -67,7 +67,7 @@ def _grown() -> dict[str, bytes]:
     """The files of a node whose checkpoint covers a part of its log."""
     disk = Disk()
     node = recover(_ALONE, disk)
-    members = Config.of([Member("n1", "n1", 1, incarnation=node.folder.incarnation)])
+    members = Config.of([Member("n1", "n1", 1, disk_id=node.folder.disk_id)])
     entries = [MEMBERS + encode_config(members), COMMAND + _created()]
     entries += [COMMAND + encode_commands([Applied().batch(value)]) for value in _VALUES]
     for index, payload in enumerate(entries, 1):

@@ -1,11 +1,11 @@
-"""A batch as a client sends it: `node/requests/appends.py`."""
+"""A batch as a client sends it: `node/requests/writes/appends.py`."""
 
 from __future__ import annotations
 
 from cute_logger.client.protocol.batches import Cut, records_in
-from cute_logger.node.requests.appends import _check_header, _parsed
-from cute_logger.node.requests.contents import Contents, contents_of
 from cute_logger.node.requests.problems import Problem
+from cute_logger.node.requests.writes.appends import _check_header, _parsed
+from cute_logger.node.requests.writes.contents import Contents, contents_of
 from cute_logger.replication.state.commands import (
     AppendBatch,
     CreateStream,

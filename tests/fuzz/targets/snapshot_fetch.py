@@ -16,7 +16,7 @@ from cute_logger.replication.raft.messages import (
     SnapshotOffer,
     SnapshotRead,
 )
-from cute_logger.replication.runtime.runtime import Jobs, Lane, check
+from cute_logger.replication.runtime.runtime import Jobs, WorkerThread, check
 from cute_logger.replication.snapshots.catchup import Catchup
 from cute_logger.replication.snapshots.staging import Staging
 from cute_logger.replication.state.commands import CreateStream, encode_commands
@@ -61,7 +61,7 @@ def _check(here: Disk, fetch: _Fetch) -> None:
     node.close()
 
 
-class _Lane:
+class _Thread:
     """`Jobs` that run, and are reported, when it is told to."""
 
     def __init__(self) -> None:
@@ -69,7 +69,10 @@ class _Lane:
         self.ended: deque[tuple[Future[Any], Callable[[Future[Any]], None]]] = deque()
 
     def run(
-        self, lane: Lane, job: Callable[[], Any], done: Callable[[Future[Any]], None] = check
+        self,
+        thread: WorkerThread,
+        job: Callable[[], Any],
+        done: Callable[[Future[Any]], None] = check,
     ) -> None:
         self.waiting.append((job, done))
 
@@ -99,12 +102,12 @@ class _Fetch:
         self._asked: list[SnapshotRead] = []
         self._folder = node.folder
         self._choices = choices
-        self._lane = _Lane()
+        self._thread = _Thread()
         self._sequence = 0
         self._catchup = Catchup(
             Staging(disk, node.folder),
             node.stream_files,
-            cast("Jobs", self._lane),
+            cast("Jobs", self._thread),
             self._ask,
             self._done,
             bytes_per_s=1 << 40,
@@ -127,14 +130,14 @@ class _Fetch:
         self._catchup.offered(leader, SnapshotOffer(1, self._sequence, index, 1, size))
 
     def run(self) -> None:
-        """Until the fetch is done, or nothing is under way; then the lane's jobs end."""
+        """Until the fetch is done, or nothing is under way; then the thread's jobs end."""
         undisturbed = 0
-        while not self.is_done and (self._lane.waiting or self._lane.ended or self._asked):
+        while not self.is_done and (self._thread.waiting or self._thread.ended or self._asked):
             undisturbed += not self._choices.left
             assert undisturbed < _STEPS_MAX, "the fetch does not end"
             self._step()
-        while self._lane.waiting and self._choices.below(8) < 7:
-            self._lane.run_next()
+        while self._thread.waiting and self._choices.below(8) < 7:
+            self._thread.run_next()
 
     def _step(self) -> None:
         match self._choices.below(16) if self._choices.left else 0:
@@ -142,18 +145,18 @@ class _Fetch:
                 self.offer()
             case 14:
                 self._catchup.cancel()
-            case 13 if self._lane.waiting:
-                self._lane.run_next()
+            case 13 if self._thread.waiting:
+                self._thread.run_next()
             case 12 if self._asked:
                 self._answer_next()
             case _:
                 self._go_on()
 
     def _go_on(self) -> None:
-        if self._lane.ended:
-            self._lane.report_next()
-        elif self._lane.waiting:
-            self._lane.run_next()
+        if self._thread.ended:
+            self._thread.report_next()
+        elif self._thread.waiting:
+            self._thread.run_next()
         else:
             self._answer_next()
 

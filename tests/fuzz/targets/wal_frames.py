@@ -13,7 +13,7 @@ from cute_logger.storage.wal.frame import (
     WalFrame,
     WalFrameEncoder,
     WalFrameReader,
-    find_voucher,
+    find_durable_mark,
     frame_size,
 )
 from fuzz.choices import Choices, edited, flipped
@@ -82,8 +82,8 @@ def _check_any(stream: bytes) -> None:
         _check_same_bytes(stream, position, frame)
         position += frame_size(len(frame.payload))
     _check_bulk(disk, frames)
-    voucher = find_voucher(disk.open(_PATH), SEED, position, len(stream))
-    assert voucher is None or voucher > position
+    mark = find_durable_mark(disk.open(_PATH), SEED, position, len(stream))
+    assert mark is None or mark > position
 
 
 def _check_same_bytes(stream: bytes, position: int, frame: WalFrame) -> None:

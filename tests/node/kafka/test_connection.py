@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.node.kafka import broker, connection
 from cute_logger.node.kafka.broker import node_numbers
-from cute_logger.node.requests import freshness
+from cute_logger.node.requests.reads import freshness
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
 UNSUPPORTED_VERSION, CORRUPT, OUT_OF_RANGE, UNKNOWN_TOPIC, NOT_LEADER = 35, 2, 1, 3, 6

@@ -19,10 +19,10 @@ from support.mutations.registry import mutation
 
 
 @mutation(
-    "rot in the log is taken for a torn end", "wal_frame.find_voucher", "folders", is_rare=True
+    "rot in the log is taken for a torn end", "wal_frame.find_durable_mark", "folders", is_rare=True
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(wal_replay, "find_voucher", lambda file, seed, position, size: None)
+    patch.setattr(wal_replay, "find_durable_mark", lambda file, seed, position, size: None)
 
 
 @mutation("the log's checksums are not checked", "wal_frame.crc32c", "folders", is_rare=True)
@@ -52,11 +52,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 @mutation("who lost data comes back as who promised it", "folder.set_aside", "folders")
 def _(patch: pytest.MonkeyPatch) -> None:
-    def keep_incarnation(path: str, node_id: str, files: FileSystem) -> None:
+    def keep_disk_id(path: str, node_id: str, files: FileSystem) -> None:
         with pytest.MonkeyPatch.context() as inner:
             with suppress(Damaged):
-                incarnation = folder._check_or_claim(files, path, node_id).incarnation
-                inner.setattr(folder, "_new_incarnation", lambda: incarnation)
+                disk_id = folder._check_or_claim(files, path, node_id).disk_id
+                inner.setattr(folder, "_new_disk_id", lambda: disk_id)
             set_aside(path, node_id, files)
 
-    patch.setattr(recovery, "set_aside", keep_incarnation)
+    patch.setattr(recovery, "set_aside", keep_disk_id)

@@ -9,7 +9,7 @@ import pytest
 from cute_logger.replication.calls.jobs import Jobs
 from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state.jobs import JobTable, queue
-from cute_logger.replication.state.jobs.queue import Job, JobQueue
+from cute_logger.replication.state.jobs.queue import JobQueue, OpenJob
 from support.mutations.registry import mutation
 
 WORKERS = Mode(
@@ -33,8 +33,8 @@ WORKERS = Mode(
 def _(patch: pytest.MonkeyPatch) -> None:
     original = JobQueue._add
 
-    def add(self: JobQueue, offset: int, job: Job) -> bool:
-        return original(self, offset, Job(0, job.free_at, job.attempts, job.lease, job.member))
+    def add(self: JobQueue, offset: int, job: OpenJob) -> bool:
+        return original(self, offset, OpenJob(0, job.free_at, job.attempts, job.lease, job.member))
 
     patch.setattr(JobQueue, "_add", add)
 

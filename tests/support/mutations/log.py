@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.disk.stream_files import StreamFiles
-from cute_logger.replication.engine.coalescer import Entry as ProposedEntry
+from cute_logger.replication.engine.batcher import Entry as ProposedEntry
 from cute_logger.replication.engine.log_writer import LogWriter
 from cute_logger.replication.errors import NoLeader
 from cute_logger.replication.raft.core import RaftCore
@@ -213,7 +213,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "an unknown outcome is called a refusal", "coalescer.Entry.unknown", "network", is_rare=True
+    "an unknown outcome is called a refusal", "batcher.Entry.unknown", "network", is_rare=True
 )
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(ProposedEntry, "unknown", lambda self: self._fail(NoLeader("not written")))

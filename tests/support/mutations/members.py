@@ -10,8 +10,8 @@ import pytest
 
 from cute_logger.replication.engine import recovery
 from cute_logger.replication.raft import core as raft
+from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
-from cute_logger.replication.raft.gathering import Gathering
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.raft.progress import Progress
 from cute_logger.replication.state.sections import Snapshot
@@ -25,13 +25,13 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "a majority with empty disks founds a cluster", "Gathering.suffices", "mounts", is_rare=True
+    "a majority with empty disks founds a cluster", "Bootstrap.suffices", "mounts", is_rare=True
 )
 def a_majority_founds(patch: pytest.MonkeyPatch) -> None:
-    def suffices(self: Gathering, others: AbstractSet[str]) -> bool:
+    def suffices(self: Bootstrap, others: AbstractSet[str]) -> bool:
         return 2 * (1 + len(others)) > len(self._members.newest.voters())
 
-    patch.setattr(Gathering, "suffices", suffices)
+    patch.setattr(Bootstrap, "suffices", suffices)
 
 
 @mutation(

@@ -120,7 +120,8 @@ NAMES: Final = {
     "SearchPage_PackedRecord_": "SearchPageOfBytes",
     "SearchPage_TextRecord_": "SearchPage",
     "PackedRecord": "RecordOfBytes",
-    "Job_PackedRecord_": "JobOfBytes",
+    "LeasedJob_PackedRecord_": "JobOfBytes",
+    "LeasedJob_TextRecord_": "Job_TextRecord_",
     "Jobs_PackedRecord_": "JobsOfBytes",
     "TextRecord": "Record",
 }

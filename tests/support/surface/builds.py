@@ -26,7 +26,7 @@ def facts_of(folder: Path, build: Path | None = None) -> dict[str, str]:
     )
     prefix = ("env", *(f"{name}={value}" for name, value in variables.items()))
     cluster = ProcessCluster(folder, 2, sites={"n1": Site("127.0.0.1", folder, prefix)})
-    cluster.founders = ["n1"]
+    cluster.initial_members = ["n1"]
     cluster.start("n1")
     try:
         asyncio.run(cluster.leader())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Sequence
 
-from cute_logger.node.cli.bench.case import Job
+from cute_logger.node.cli.bench.case import Assignment
 from cute_logger.node.cli.bench.target import Target
 from cute_logger.node.cli.bench.worker import serve
 from trials.peers import load
@@ -14,7 +14,7 @@ from trials.peers import load
 def main() -> None:
     module = load(sys.argv[1])
 
-    def open_target(servers: Sequence[str], job: Job) -> Target:
+    def open_target(servers: Sequence[str], job: Assignment) -> Target:
         target: Target = module.Target(servers, job.case)
         return target
 

@@ -16,13 +16,13 @@ LAYERS = (
     ("load", r"cute/node/cli/bench/"),
     ("HTTP (aiohttp)", r"/aiohttp/"),
     ("client: encode and decode records", r"cute/client/(record|wire|answers|batch_format)\.py"),
-    ("client: batches and futures", r"cute/client/(producer|bulk|batch|window|lanes)\.py"),
+    ("client: batches and futures", r"cute/client/(producer|bulk|batch|window|threads)\.py"),
     ("client: fast door", r"cute/client/(doors?|frames|follow)\.py"),
     ("client: calls", r"cute/client/"),
     ("fast door", r"cute/node/door/"),
     ("answer", r"cute/node/http/(answers|pages|headers)\.py"),
     ("check and pack", r"cute/node/http/"),
-    ("propose", r"cute/replication/(coalescer|capacity)\.py"),
+    ("propose", r"cute/replication/(batcher|capacity)\.py"),
     ("WAL: frames and buffer", r"cute/storage/(wal|wal_frame|entry_cache|term_runs)\.py"),
     ("WAL: segments and recovery", r"cute/storage/wal_"),
     ("peers: messages", r"cute/replication/messages\.py"),
@@ -52,14 +52,14 @@ _FRAME = re.compile(r"^(?P<name>.*) \((?P<path>.*):\d+\)$")
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class Spot:
     """The frame a sample counts for."""
 
     layer: str
     function: str
 
 
-def place_of(stack: Iterable[str], roots: dict[str, str]) -> Place:
+def place_of(stack: Iterable[str], roots: dict[str, str]) -> Spot:
     """Return the innermost frame that belongs to a layer; `stack` begins outermost."""
     for frame in reversed([*stack]):
         match = _FRAME.match(frame)
@@ -74,13 +74,13 @@ def place_of(stack: Iterable[str], roots: dict[str, str]) -> Place:
         for layer, pattern in LAYERS:
             if re.search(pattern, path):
                 module = "/".join(path.split("/")[-2:]).removesuffix(".py")
-                return Place(layer, f"{module}.{match['name']}")
-    return Place(LOOP, LOOP)
+                return Spot(layer, f"{module}.{match['name']}")
+    return Spot(LOOP, LOOP)
 
 
-def places_in(raw: str, roots: dict[str, str]) -> Counter[Place]:
+def places_in(raw: str, roots: dict[str, str]) -> Counter[Spot]:
     """Count the samples of py-spy's raw format (`frame;frame;… count`) by place."""
-    counts: Counter[Place] = Counter()
+    counts: Counter[Spot] = Counter()
     for line in raw.splitlines():
         stack, _, count = line.rpartition(" ")
         counts[place_of(stack.split(";"), roots)] += int(count)
@@ -124,7 +124,7 @@ def split_up(
     before: ThreadTimes,
     after: ThreadTimes,
     names: dict[int, str],
-    samples: Counter[Place],
+    samples: Counter[Spot],
 ) -> Profile:
     """Give the loop's own time to its layers by their samples, and name the other threads."""
     spent: dict[str, float] = defaultdict(float)

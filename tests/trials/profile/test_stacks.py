@@ -34,9 +34,9 @@ def test_samples_are_counted_by_function_and_layer() -> None:
     raw = f"{HTTP};{CHECK} 3\n{HTTP} 2\nrun (/usr/lib/asyncio/runners.py:1) 1\n{CHECK} 4\n"
     counts = stacks.places_in(raw, ROOTS)
     expected = {
-        stacks.Place("check and pack", "http/records.append"): 7,
-        stacks.Place("HTTP (aiohttp)", "aiohttp/web.handle"): 2,
-        stacks.Place(stacks.LOOP, stacks.LOOP): 1,
+        stacks.Spot("check and pack", "http/records.append"): 7,
+        stacks.Spot("HTTP (aiohttp)", "aiohttp/web.handle"): 2,
+        stacks.Spot(stacks.LOOP, stacks.LOOP): 1,
     }
     assert counts == Counter(expected)
 
@@ -45,7 +45,7 @@ def test_the_loops_own_time_is_split_up_by_samples_and_threads_keep_theirs() -> 
     before = stacks.ThreadTimes({7: 1.0, 8: 0.5}, {7: 0.25, 8: 0.0})
     after = stacks.ThreadTimes({7: 3.0, 8: 1.0, 9: 0.5}, {7: 0.75, 8: 0.25, 9: 0.0})
     names = {7: "MainThread", 8: "wal"}
-    samples = Counter({stacks.Place("Raft", "a.b"): 3, stacks.Place("apply", "c.d"): 1})
+    samples = Counter({stacks.Spot("Raft", "a.b"): 3, stacks.Spot("apply", "c.d"): 1})
     profile = stacks.split_up(7, before, after, names, samples)
     assert profile.seconds == {
         "Raft": 1.5,

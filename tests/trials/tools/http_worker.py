@@ -9,7 +9,7 @@ from typing import Any
 import aiohttp
 import msgpack
 
-from cute_logger.node.cli.bench.case import Case, Job
+from cute_logger.node.cli.bench.case import Assignment, Case
 from cute_logger.node.cli.bench.target import CuteTarget, Target
 from cute_logger.node.cli.bench.worker import serve
 
@@ -46,7 +46,7 @@ class HttpTarget(CuteTarget):
         await super().close()
 
 
-def open_target(servers: Sequence[str], job: Job) -> Target:
+def open_target(servers: Sequence[str], job: Assignment) -> Target:
     return HttpTarget(servers, job.case)
 
 

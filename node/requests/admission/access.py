@@ -3,7 +3,7 @@
 Clients show a token. The *root token* is the first one: all nodes have it in a file, and who shows
 it may do everything. The others are in the replicated state, and have a role:
 
-    read    reads, searches, followers, positions of groups, of what the token's patterns name
+    read    reads, searches, subscriptions, positions of groups, of what the token's patterns name
     write   also appends, commits, leases, and creating streams that match
     admin   everything, and alone the system's streams, whose names begin with _
 
@@ -25,13 +25,13 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final
 
-from ...replication.errors import NotReady
-from ...replication.partitions import whole_of
-from ...replication.replica import Replica
-from ...replication.state.tokens import Role, Token
-from ..config import ConfigError, NodeConfig
-from ..secret_files import is_open_to_others, read_secrets
-from .problems import Problem
+from ....replication.errors import NotReady
+from ....replication.partitions import whole_of
+from ....replication.replica import Replica
+from ....replication.state.tokens import Role, Token
+from ...config import ConfigError, NodeConfig
+from ...secret_files import is_open_to_others, read_secrets
+from ..problems import Problem
 
 logger = logging.getLogger(__name__)
 

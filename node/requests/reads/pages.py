@@ -17,22 +17,22 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from ...common.headers import ShownHeaders, from_stored, in_json
-from ...common.moments import SECONDS_END, looks_like_seconds, parse_place
-from ...common.units import KiB
-from ...replication.errors import BeyondHighWatermark
-from ...replication.search.parts import size_of
-from ...replication.types import ReadResult, StreamInfo
-from ...storage.batches.batch import BATCH_HEADER_SIZE, Batch, repacked
-from ...storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from ...storage.batches.kafka import kept_kafka_batch
-from ...storage.batches.record import StoredRecord
-from ...storage.filesystem import Buffer
-from .context import Context
+from ....common.headers import ShownHeaders, from_stored, in_json
+from ....common.moments import SECONDS_END, looks_like_seconds, parse_place
+from ....common.units import KiB
+from ....replication.errors import BeyondHighWatermark
+from ....replication.search.parts import size_of
+from ....replication.types import ReadResult, StreamInfo
+from ....storage.batches.batch import BATCH_HEADER_SIZE, Batch, repacked
+from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
+from ....storage.batches.kafka import kept_kafka_batch
+from ....storage.batches.record import StoredRecord
+from ....storage.filesystem import Buffer
+from ..admission.context import Context
+from ..admission.turns import TURN_US, Share
+from ..problems import invalid
+from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
-from .problems import invalid
-from .queries import INTEGER_MAX, ReadQuery
-from .turns import TURN_US, Share
 
 _RECORD_BYTES: Final = 200
 """What a decoded record takes beside its bytes."""

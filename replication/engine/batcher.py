@@ -84,7 +84,7 @@ class Entry:
             part.settle(error)
 
 
-class Coalescer:
+class Batcher:
     def __init__(self, entry_bytes_max: int) -> None:
         self.bytes = 0
         """Of the commands that wait to be proposed."""

@@ -11,14 +11,14 @@ from functools import partial
 
 import pytest
 
-from cute_logger.replication.runtime.runtime import Lane, LaneThread
+from cute_logger.replication.runtime.runtime import SerialExecutor, WorkerThread
 
 DEADLINE_S = 60.0
 
 
 @pytest.fixture
-async def thread() -> AsyncIterator[LaneThread]:
-    thread = LaneThread(asyncio.get_running_loop(), Lane.WAL)
+async def thread() -> AsyncIterator[SerialExecutor]:
+    thread = SerialExecutor(asyncio.get_running_loop(), WorkerThread.WAL)
     yield thread
     thread.close()
 
@@ -27,21 +27,23 @@ def never(future: Future[int]) -> None:
     raise AssertionError("the result was returned already")
 
 
-async def test_a_quick_job_ends_while_the_loop_waits(thread: LaneThread) -> None:
+async def test_a_quick_job_ends_while_the_loop_waits(thread: SerialExecutor) -> None:
     ended = thread.finish(lambda: 7, never, DEADLINE_S)
     assert ended is not None
     assert ended.result() == 7
     await asyncio.sleep(0)
 
 
-async def test_what_a_quick_job_raises_is_raised_by_its_result(thread: LaneThread) -> None:
+async def test_what_a_quick_job_raises_is_raised_by_its_result(thread: SerialExecutor) -> None:
     ended = thread.finish(lambda: 1 // 0, never, DEADLINE_S)
     assert ended is not None
     with pytest.raises(ZeroDivisionError):
         ended.result()
 
 
-async def test_a_job_that_hangs_holds_the_loop_no_longer_than_it_may(thread: LaneThread) -> None:
+async def test_a_job_that_hangs_holds_the_loop_no_longer_than_it_may(
+    thread: SerialExecutor,
+) -> None:
     goes_on = threading.Event()
     late: asyncio.Future[Future[bool]] = asyncio.Future()
     assert thread.finish(partial(goes_on.wait, DEADLINE_S), late.set_result, 0.001) is None
@@ -52,7 +54,7 @@ async def test_a_job_that_hangs_holds_the_loop_no_longer_than_it_may(thread: Lan
 
 
 async def test_a_job_that_ends_just_when_the_loop_gives_up_is_heard_of_once(
-    thread: LaneThread,
+    thread: SerialExecutor,
 ) -> None:
     """A race. One job in a hundred is not waited for at all, and one until it has ended."""
     rng = random.Random(1)

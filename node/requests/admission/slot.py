@@ -12,7 +12,7 @@ FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 """A connection whose first request has not come by then is closed."""
 
 
-class Place:
+class ConnectionSlot:
     """One connection's place among those that are open.
 
     Beyond `connections_max` the one gives way that has kept the node waiting for longest: for a

@@ -14,15 +14,15 @@ from collections.abc import Sequence
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from ...replication.errors import OffsetTrimmed
-from ...replication.search.downward import Descent
-from ...replication.types import StreamInfo
-from ...storage.batches.batch import Batch
-from ...storage.filesystem import Buffer
-from .context import Context
+from ....replication.errors import OffsetTrimmed
+from ....replication.search.downward import Descent
+from ....replication.types import StreamInfo
+from ....storage.batches.batch import Batch
+from ....storage.filesystem import Buffer
+from ..admission.context import Context
+from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
 from .pages import Page, first_offset, hold, offset_at, take_batches, take_records
-from .queries import INTEGER_MAX, ReadQuery
 
 
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:

@@ -8,9 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
-from ...replication.errors import ReplicationError
-from ...replication.replica import Replica
-from .problems import Problem
+from ....replication.errors import ReplicationError
+from ....replication.replica import Replica
+from ..problems import Problem
 
 AWAY_S: Final = 0.5
 """Who lost no more than the connection is back before: at another node, or through one."""

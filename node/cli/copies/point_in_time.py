@@ -20,10 +20,10 @@ from ....storage.batches.batch import NO_PRODUCER, Batch
 from ....storage.batches.codec import CODEC_KAFKA
 from ....storage.segments.store import parse_all
 from .catalog import Backup, BadBackup, Piece, load, names_in, read_checked, state_of, time_text
-from .place import Place
+from .location import BackupLocation
 
 
-class Moment(NamedTuple):
+class RestorePoint(NamedTuple):
     """A time, ms since the epoch, behind which nothing is wanted; or a stream's offset, from which
     on nothing is.
     """
@@ -35,7 +35,7 @@ class Moment(NamedTuple):
     def __str__(self) -> str:
         return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
 
-    def is_behind(self, place: Place, name: str) -> bool:
+    def is_behind(self, place: BackupLocation, name: str) -> bool:
         """Does the backup `name` have nothing that is not wanted?"""
         if self.stream is None:
             return name < f"backups/{time_text(self.timestamp + 1)}"
@@ -48,7 +48,9 @@ class Moment(NamedTuple):
         return self.stream == stream and batch.next_offset > self.offset
 
 
-def around(place: Place, cluster_id: str, moment: Moment) -> tuple[Backup, Backup | None]:
+def around(
+    place: BackupLocation, cluster_id: str, moment: RestorePoint
+) -> tuple[Backup, Backup | None]:
     """Return the cluster's newest backup from before the moment, and the next one, if there is one.
     Raises BadBackup.
     """
@@ -63,8 +65,10 @@ def around(place: Place, cluster_id: str, moment: Moment) -> tuple[Backup, Backu
     raise BadBackup(f"{place.url} has no backup from before {moment}")
 
 
-class Onward:
-    def __init__(self, place: Place, backup: Backup, later: Backup, moment: Moment) -> None:
+class PointInTimeRestore:
+    def __init__(
+        self, place: BackupLocation, backup: Backup, later: Backup, moment: RestorePoint
+    ) -> None:
         self.lacking: set[str] = set()
         """The streams that may end too early."""
         self._place = place

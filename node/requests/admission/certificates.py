@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from yarl import URL
 
-from ...replication.tls.certificates import BadCertificate, Certificates, TlsFiles
-from ..config import ConfigError, NodeConfig
+from ....replication.tls.certificates import BadCertificate, Certificates, TlsFiles
+from ...config import ConfigError, NodeConfig
 
 
 def certificates_of(config: NodeConfig) -> Certificates | None:

@@ -7,10 +7,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ...common.units import KiB
-from ...replication.state.dedupe import body_digest
-from ...replication.types import Append, StreamConfig
-from ...storage.batches.codec import CODEC_NONE, CODECS, pack
+from ....common.units import KiB
+from ....replication.state.dedupe import body_digest
+from ....replication.types import Append, StreamConfig
+from ....storage.batches.codec import CODEC_NONE, CODECS, pack
 
 INLINE_BYTES_MAX: Final = 256 * KiB
 """Larger bodies are compressed on another thread: zstd takes 2 ms and more for a MiB."""

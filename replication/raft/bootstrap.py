@@ -17,7 +17,7 @@ from .members import Member, Members
 from .messages import Hello
 
 
-class Gathering:
+class Bootstrap:
     """The other nodes, as one node sees them while nobody leads."""
 
     def __init__(self, members: Members, is_connected: Callable[[str], bool]) -> None:
@@ -42,7 +42,7 @@ class Gathering:
         return others >= voters - self._lost
 
     def may_vote(self, addressed: str | None) -> bool:
-        """May this node vote when asked for the vote of that incarnation? See `Members.may_vote`.
+        """May this node vote when asked for the vote of that disk id? See `Members.may_vote`.
 
         Nobody helps to found a cluster beside a node that is there and has data.
         """
@@ -68,7 +68,7 @@ class Gathering:
         if hello is None or not self._is_connected(member.id):
             return None if member.id in self._lost else "cannot be reached"
         if self._members.is_known:
-            is_known = member.incarnation in (None, hello.incarnation)
+            is_known = member.disk_id in (None, hello.disk_id)
             return None if is_known else "has lost its data, or has another disk"
         if hello.is_empty:
             return None

@@ -8,18 +8,18 @@ from typing import Final
 
 from msgspec import UnsetType
 
-from ...replication.errors import (
+from ....replication.errors import (
     NoLeader,
     NotCaughtUp,
     StreamReplaced,
     TooStale,
     UnknownStream,
 )
-from ...replication.types import StreamInfo
-from .access import Caller
-from .context import Context
-from .problems import Problem
-from .queries import LevelQuery
+from ....replication.types import StreamInfo
+from ..admission.access import Caller
+from ..admission.context import Context
+from ..problems import Problem
+from ..queries import LevelQuery
 
 LEVEL_TIMEOUT_S: Final = 5.0
 """Longest wait for an index, or for the leader's word, before a read is refused."""

@@ -15,14 +15,14 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ...common.headers import from_stored, mapping_of, pairs_of, to_stored
-from ...common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
-from ...common.units import MiB
-from ...replication.calls.jobs import silent
-from ...replication.errors import DiskFull, LeaseLost, Refused
-from ...replication.replica import Replica
-from ...replication.search.parts import size_of
-from ...replication.types import (
+from ....common.headers import from_stored, mapping_of, pairs_of, to_stored
+from ....common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
+from ....common.units import MiB
+from ....replication.calls.jobs import silent
+from ....replication.errors import DiskFull, LeaseLost, Refused
+from ....replication.replica import Replica
+from ....replication.search.parts import size_of
+from ....replication.types import (
     Append,
     DoneJobs,
     JobsWork,
@@ -32,12 +32,12 @@ from ...replication.types import (
     TakenJobs,
     Transaction,
 )
-from ...storage.batches.record import Record, StoredRecord, encode_records, record_size
-from .access import Caller
+from ....storage.batches.record import Record, StoredRecord, encode_records, record_size
+from ..admission.access import Caller
+from ..admission.context import Context
+from ..names import checked_name
+from ..problems import Problem, invalid
 from .compression import compressed
-from .context import Context
-from .names import checked_name
-from .problems import Problem, invalid
 
 logger = logging.getLogger(__name__)
 

@@ -10,10 +10,10 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...replication.types import NoRecord
-from ...storage.indexes.values import TermType
-from .problems import invalid
-from .queries import INTEGER_MAX, Count
+from ....replication.types import NoRecord
+from ....storage.indexes.values import TermType
+from ..problems import invalid
+from ..queries import INTEGER_MAX, Count
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 """The offset behind which nothing may be; -1: nothing at all."""

@@ -1,4 +1,4 @@
-"""Mending puts copies of damaged batches into a store: do they belong there, and what is to write?
+"""Repair of a store: checks that copies of damaged batches belong there, and finds what to write.
 
 Batches are found again byte for byte on other nodes. A copy is written in place: what it overwrites
 is unreadable, and a write that is torn leaves it so, which the checksum shows.

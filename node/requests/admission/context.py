@@ -11,17 +11,17 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
-from ...replication.errors import NotReady, UnknownStream
-from ...replication.measures import Vitals
-from ...replication.replica import Replica
-from ...replication.tls.certificates import Certificates
-from ...replication.types import StreamConfig
-from ..config import NodeConfig
+from ....replication.errors import NotReady, UnknownStream
+from ....replication.measures import Vitals
+from ....replication.replica import Replica
+from ....replication.tls.certificates import Certificates
+from ....replication.types import StreamConfig
+from ...config import NodeConfig
+from ..problems import Problem
 from .access import Access, Caller, root_tokens
 from .audit import Audit
 from .certificates import certificates_of
 from .held_leases import HeldLeases
-from .problems import Problem
 from .traffic import Traffic
 from .turns import Turns
 

@@ -1,4 +1,4 @@
-"""Followers at a real node's fast door: pages are pushed as records are committed."""
+"""Subscribers at a real node's fast door: pages are pushed as records are committed."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ async def test_where_to_begin(node, offset, expected) -> None:
         assert values == expected
 
 
-async def test_many_followers_get_all_in_order(node) -> None:
+async def test_many_subscribers_get_all_in_order(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end, door(node.config.http) as other:
         for each in (end, other):
@@ -174,7 +174,7 @@ async def test_a_deleted_stream_ends_the_follow(node, monkeypatch) -> None:
         assert came.problem()["code"] == "unknown_stream"
 
 
-async def test_followers_end_with_an_unfollow_and_with_their_connection(node) -> None:
+async def test_subscribers_end_with_an_unfollow_and_with_their_connection(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()

@@ -11,13 +11,13 @@ for each in result.batches:
 
 from __future__ import annotations
 
-from ...replication.state.dedupe import kafka_digest
-from ...replication.state.settings import compacts
-from ...replication.types import Append, ProducerStamp, StreamConfig
-from ...storage.batches.batch import BODY_BYTES_MAX
-from ...storage.batches.codec import CODEC_KAFKA, unpack
-from ...storage.batches.kafka import NO_TIMESTAMP, KafkaBatch
-from ...storage.batches.record import decode_rows
+from ....replication.state.dedupe import kafka_digest
+from ....replication.state.settings import compacts
+from ....replication.types import Append, ProducerStamp, StreamConfig
+from ....storage.batches.batch import BODY_BYTES_MAX
+from ....storage.batches.codec import CODEC_KAFKA, unpack
+from ....storage.batches.kafka import NO_TIMESTAMP, KafkaBatch
+from ....storage.batches.record import decode_rows
 
 
 def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append:

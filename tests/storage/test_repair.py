@@ -99,7 +99,7 @@ def data_from(offset: int, count: int = COUNT) -> bytes:
 
 
 def damage_in(log: Log) -> list[DamagedBatch]:
-    """What a walk from one end to the other comes upon, each mended before it goes on."""
+    """What a walk from one end to the other comes upon, each repaired before it goes on."""
     found = []
     at = VerifyCursor(log.first_offset)
     while at.offset < log.log_end_offset:
@@ -133,7 +133,7 @@ def test_a_copy_takes_the_place_of_damage_and_nothing_else_is_written(copies: Co
 
 
 @pytest.mark.parametrize("byte", [0, 4, 8, 15, 20, 27, 80, 95])
-def test_damage_in_a_header_is_mended_too(copies: Copies, byte: int) -> None:
+def test_damage_in_a_header_is_repaired_too(copies: Copies, byte: int) -> None:
     copies.rot(BATCHES[70], byte, 3)
     with copies.open() as log:
         log.mend(BATCHES[70].base_offset, data_from(BATCHES[70].base_offset, 1))
@@ -250,7 +250,7 @@ def rebuilt(batch: Batch, *, body: bytes | None = None, **changes: object) -> by
     return bytes(made.data)
 
 
-def test_damage_before_it_is_mended_first(copies: Copies) -> None:
+def test_damage_before_it_is_repaired_first(copies: Copies) -> None:
     first = copies.rot(BATCHES[70])
     copies.rot(BATCHES[71])
     with copies.open() as log:
@@ -388,7 +388,7 @@ class TestAtOpen:
         assert index.read_bytes() == right
 
 
-def test_what_was_trimmed_but_is_still_in_its_file_is_mended_too(copies: Copies) -> None:
+def test_what_was_trimmed_but_is_still_in_its_file_is_repaired_too(copies: Copies) -> None:
     copies.rot(BATCHES[3])
     with copies.open() as log:
         log.trim(BATCHES[10].base_offset)

@@ -15,13 +15,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from ...replication.state.dedupe import body_digest
-from ...storage.batches.batch import Batch
-from ...storage.batches.codec import codec_name
-from ...storage.batches.record import decode_rows, row_size
-from ...storage.errors import CorruptBatch, UnpacksTooLarge
-from ...storage.filesystem import Buffer
-from .problems import invalid
+from ....replication.state.dedupe import body_digest
+from ....storage.batches.batch import Batch
+from ....storage.batches.codec import codec_name
+from ....storage.batches.record import decode_rows, row_size
+from ....storage.errors import CorruptBatch, UnpacksTooLarge
+from ....storage.filesystem import Buffer
+from ..problems import invalid
 
 _encoder: Final = msgspec.msgpack.Encoder()
 """Writes rows as `encode_rows` does, but for empty headers."""

@@ -27,23 +27,23 @@ from typing import Final
 
 import msgspec
 
-from ...common.units import KiB
-from ...replication.types import Append, NoRecord, ProducerStamp
-from ...storage.batches.batch import (
+from ....common.units import KiB
+from ....replication.types import Append, NoRecord, ProducerStamp
+from ....storage.batches.batch import (
     BATCH_HEADER_SIZE,
     CHAIN_START,
     NO_PRODUCER,
     Batch,
     parse_batch,
 )
-from ...storage.batches.codec import CODECS
-from ...storage.errors import CorruptBatch, UnpacksTooLarge
-from ..stream_settings import ENCODED_BYTES_MAX, RECORDS_MAX
+from ....storage.batches.codec import CODECS
+from ....storage.errors import CorruptBatch, UnpacksTooLarge
+from ...stream_settings import ENCODED_BYTES_MAX, RECORDS_MAX
+from ..admission.context import Context
+from ..problems import Problem, invalid
+from ..queries import INTEGER_MAX
 from .compression import INLINE_BYTES_MAX, compressed, compressed_inline
 from .contents import Contents, contents_of
-from .context import Context
-from .problems import Problem, invalid
-from .queries import INTEGER_MAX
 
 _PLAIN_INLINE_BYTES_MAX: Final = 1024 * KiB
 """Records that are not compressed are decoded with Python's lock held, on whichever thread."""

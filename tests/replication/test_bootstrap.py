@@ -38,7 +38,7 @@ async def test_a_majority_with_empty_disks_founds_nothing(make_cluster: MakeClus
     assert set(keeper.waits_for()) == {"n2", "n3"}
     assert all("another disk" in reason for reason in keeper.waits_for().values())
     for status in empty:
-        assert status.is_founding
+        assert status.is_bootstrapping
         assert status.waits_for() == {"n1": f"has data of cluster {cluster_id}"}
 
     await cluster.stop()

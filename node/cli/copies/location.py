@@ -39,7 +39,7 @@ class BadPlace(StorageError):
     """Backups cannot be reached; the message says where, and why."""
 
 
-class Place(Protocol):
+class BackupLocation(Protocol):
     url: str
 
     def sizes(self, folder: str = "") -> dict[str, int]:
@@ -57,7 +57,7 @@ class Place(Protocol):
         ...
 
 
-def place_at(url: str) -> Place:
+def place_at(url: str) -> BackupLocation:
     """Raises NoPlace."""
     scheme, is_url, rest = url.strip().partition("://")
     scheme = scheme.lower()

@@ -1,0 +1,1 @@
+"""Admission of requests: who may ask, how much at once, and in which order."""

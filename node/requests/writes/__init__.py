@@ -1,0 +1,1 @@
+"""Writes in every protocol: checks of batches, conditions, compression, jobs."""
