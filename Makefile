@@ -23,15 +23,15 @@ lint: $(STAMP)  ## style, types, and which package may import which
 	$(BIN)/lint-imports
 
 docs: $(STAMP)  ## the pages of docs/ that are made from the code
-	PYTHONPATH=tests $(BIN)/python -m support.reference
+	$(BIN)/python -m tools.reference
 
 site: $(STAMP)  ## all pages as a site in build/site; fails if a link leads nowhere
-	PYTHONPATH=tests $(BIN)/python -m support.site
+	$(BIN)/python -m tools.site
 
 dist: $(STAMP)  ## the packages of a release in dist/, tried in a new environment outside of this folder
 	$(BIN)/pip install --quiet --disable-pip-version-check build
 	rm -rf dist
-	$(TRIAL).dist
+	$(BIN)/python -m tools.dist
 
 demo: $(STAMP)  ## stream real text through a cluster whose leader is killed on the way
 	$(TRIAL).demo

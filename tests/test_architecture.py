@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from support.reference.pages import PAGES as REFERENCE
+from tools.reference.pages import PAGES as REFERENCE
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("client", "common", "node", "replication", "storage", "testing")

@@ -9,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from support import site
+from tools import site
 
 
 @pytest.mark.timeout(900)  # seconds where nothing else runs

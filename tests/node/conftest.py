@@ -28,7 +28,7 @@ from cute_logger.node.requests.admission.context import Context
 from cute_logger.node.server import Server
 from cute_logger.replication.replica import Replica
 from support.ports import free_ports
-from support.reference.openapi import codes_of
+from tools.reference.openapi import codes_of
 
 DEADLINE_S = 60.0
 """For what happens soon, on a machine that does much else too."""

@@ -14,7 +14,7 @@ from cute_logger.node.http.routes import ROUTES
 from cute_logger.replication.compaction.schedule import pass_over
 from cute_logger.replication.measures import Durations, Vitals
 from cute_logger.replication.repair import scrub
-from support.reference.pages import declared_metrics
+from tools.reference.pages import declared_metrics
 
 RECORDS = "/v1/streams/orders/records"
 

@@ -8,8 +8,8 @@ import re
 from jsonschema import Draft202012Validator, validate
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
-from support.reference.pages import DOCS, ROOT
-from support.reference.words import REQUEST_HEADERS
+from tools.reference.pages import DOCS, ROOT
+from tools.reference.words import REQUEST_HEADERS
 
 DOCUMENT = json.loads((DOCS / "openapi.json").read_text())
 OF_HTTP = re.compile(

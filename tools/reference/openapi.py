@@ -42,13 +42,13 @@ Json = dict[str, Any]
 
 _REF: Final = "#/components/schemas/{name}"
 _BYTES: Final = {"type": "string", "contentMediaType": "application/octet-stream"}
-"""As msgpack has them."""
-_PLAIN: Final[Json] = {
+"""The schema of bytes in msgpack."""
+_PLAIN: Final[dict[object, Json]] = {
     str: {"text/plain": {"schema": {"type": "string"}}},
     dict: {JSON: {"schema": {"type": "object"}}},
     bytes: {"application/octet-stream": {"schema": {"type": "string"}}},
 }
-"""Answers that are no type of ours."""
+"""The content of answers that are plain Python types, by type."""
 
 
 def document() -> Json:
@@ -98,9 +98,10 @@ def _operation(route: Route, tag: str) -> Json:
     if parameters := list(_parameters(route)):
         operation["parameters"] = parameters
     if route.body is not None:
-        fields = inspect.type_info(route.body.json).fields
+        body = inspect.type_info(route.body.json)
+        assert isinstance(body, inspect.StructType)
         operation["requestBody"] = {
-            "required": any(field.required for field in fields),
+            "required": any(field.required for field in body.fields),
             "content": _content(route.body),
         }
     operation["responses"] = _responses(route)
@@ -333,7 +334,7 @@ def _content(form: Form[Any]) -> Json:
     return content
 
 
-def _schema(kind: Any) -> Json:
+def _schema(kind: Any) -> Any:
     (schema,), _ = msgspec.json.schema_components([kind], ref_template=_REF)
     return _whole(schema)
 

@@ -25,7 +25,7 @@ from . import python as python_names
 from .docstrings import attributes
 from .openapi import document
 
-ROOT: Final = Path(__file__).parents[3]
+ROOT: Final = Path(__file__).parents[2]
 DOCS: Final = ROOT / "docs"
 
 

@@ -20,7 +20,7 @@ def attributes(kind: type) -> dict[str, str]:
     """Return what is said below the fields of a class and its bases, by their public names."""
     found: dict[str, str] = {}
     for base in kind.__mro__[::-1]:
-        if base.__module__.startswith(("cute_logger.", "support.")):
+        if base.__module__.startswith(("cute_logger.", "tools.")):
             found |= _attributes(base)
     names = getattr(kind, "__struct_fields__", ())
     public = dict(zip(names, getattr(kind, "__struct_encode_fields__", ()), strict=True))

@@ -13,7 +13,7 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-ROOT: Final = Path(__file__).parents[2]
+ROOT: Final = Path(__file__).parents[1]
 DIST: Final = ROOT / "dist"
 THE_PAGE: Final = """
 import re, urllib.request

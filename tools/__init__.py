@@ -1,0 +1,1 @@
+"""Programs that make the reference, the site and the packages. They are not in the wheel."""
