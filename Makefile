@@ -16,11 +16,12 @@ test: export PYTHONDONTWRITEBYTECODE =
 test: $(STAMP)  ## all tests
 	$(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
 
-lint: $(STAMP)  ## style, types, and which package may import which
+lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+	$(BIN)/python -m tools.check_docstrings
 
 docs: $(STAMP)  ## the pages of docs/ that are made from the code
 	$(BIN)/python -m tools.reference

@@ -1,4 +1,4 @@
-"""What `pip install` gives to somebody else: `make dist`, before each release.
+"""Build the packages of a release and try them as a user gets them: `make dist`.
 
 Builds the source distribution, the wheel of that, and installs it in a new environment, in a folder
 that knows nothing of this checkout.

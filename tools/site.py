@@ -21,7 +21,7 @@ PARTS: Final = ("*.md", "*.svg", "docs", "deploy", "tests/examples")
 
 
 def main() -> None:
-    """Build it; raises CalledProcessError if a link on any page leads nowhere."""
+    """Build the site. Raises CalledProcessError if a link on any page leads nowhere."""
     shutil.rmtree(PAGES, ignore_errors=True)
     listed = ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *PARTS)
     for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):

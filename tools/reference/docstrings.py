@@ -1,4 +1,4 @@
-"""What the code says about itself: the texts of modules, functions and fields."""
+"""Docstrings of modules, functions and fields, as texts for the reference."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def paragraphs(documented: object) -> list[str]:
 
 
 def attributes(kind: type) -> dict[str, str]:
-    """Return what is said below the fields of a class and its bases, by their public names."""
+    """Return the docstrings of the fields of a class and its bases, by their public names."""
     found: dict[str, str] = {}
     for base in kind.__mro__[::-1]:
         if base.__module__.startswith(("cute_logger.", "tools.")):

@@ -222,24 +222,24 @@ def codes_of(route: Route) -> list[str]:
 
 
 class Problem(Facts, kw_only=True):
-    """Why a request failed (RFC 9457), and what belongs to the case."""
+    """The answer to a request that failed (RFC 9457), with the facts of the case."""
 
     type: str
     """`urn:cute-logger:problem:` and the code."""
     title: str
     """The code in words."""
     status: int
-    """As in the answer's first line."""
+    """The answer's HTTP status."""
     detail: str
-    """What was wrong with this request."""
+    """An explanation of what was wrong with this request, for people."""
     code: str
-    """Says to a program what happened. Stable."""
+    """The kind of failure, for programs. Stable."""
     retryable: bool
     """The same request may succeed later."""
     side_effect: Literal["none", "maybe"]
     """`none`: nothing was written, and never will be. `maybe`: nobody knows."""
     request_id: str
-    """As in the header `Cute-Request-Id`, and in the logs."""
+    """The request's id, as in the header `Cute-Request-Id` and in the logs."""
 
 
 def _schemas() -> Json:

@@ -116,7 +116,7 @@ def limits() -> str:
         "Limits",
         "Every node keeps this in memory, so there is a limit to it. Records are limited by disks"
         " alone.\n\n"
-        "Who comes near a limit is told before it stops anybody. From 80 % on `cute doctor`, the"
+        "A limit is announced before it stops anybody. From 80 % on `cute doctor`, the"
         " page of the nodes, the leader's log and the alert `CuteLimitNear` name it, with the"
         " stream or group that uses most. The [metrics](metrics.md) `cute_limit_used` and"
         " `cute_limit` have all. At the limit one more is refused with `limit_reached`, which no"

@@ -1,4 +1,4 @@
-"""What the reference of the HTTP API says beside what the code's own types and functions say."""
+"""Texts of the HTTP API's reference that no docstring in the code provides."""
 
 from __future__ import annotations
 
@@ -76,27 +76,27 @@ CODES: Final = {
     "get_metrics": ("not_ready",),
     "revoke_token": ("not_found",),
 }
-"""Of problems that an operation may answer with, beside those that all of its kind have."""
+"""Problem codes by handler, beside those that `codes_of` derives from the route."""
 
 WORDS: Final = {
     "cluster_id": "The cluster's id.",
     "commit_index": "Newest entry known to be committed.",
     "config": "Settings of the stream, by name.",
-    "duplicate": "It was done already: this is the first receipt.",
+    "duplicate": "True if the request was done already: this is its first receipt.",
     "group": "Name of a consumer group.",
     "headers": "Names and texts.",
     "high_watermark": "The offset that the stream's next record gets.",
     "id": "The stream's id. Another one of the same name has another id.",
-    "index": "Number of an entry in the cluster's log. A read with `after` is at least as new.",
+    "index": "Raft index, an entry's number in the log. A read with `after` is at least as new.",
     "key": "Text, or null: none.",
     "key_b64": "The key in base64, if it is no text.",
-    "lag_ms": "How long ago this node heard from the leader.",
+    "lag_ms": "Time since this node last heard from the leader, in ms.",
     "lease": "Number of the lease that it is done under.",
     "log_start_offset": "Offset of the oldest record kept.",
     "name": "Its name.",
     "node": "A node's id.",
     "offset": "A record's number in its stream, from 0.",
-    "records": "In the order asked for.",
+    "records": "The records, in the order asked for.",
     "stream": "Name of a stream.",
     "stream_id": "The stream that is meant: refused if another one has its name now.",
     "term": "Raft's term: rises with each election.",
@@ -104,7 +104,7 @@ WORDS: Final = {
     "value": "Text, or null: a tombstone, which deletes the key.",
     "value_b64": "The value in base64, if it is no text.",
 }
-"""What fields mean wherever they are, unless their type says more."""
+"""Descriptions of fields by name, for those that have no docstring."""
 
 NAMES: Final = {
     "JsonAppend": "Append",
@@ -125,11 +125,11 @@ NAMES: Final = {
     "Jobs_PackedRecord_": "JobsOfBytes",
     "TextRecord": "Record",
 }
-"""Types are called here as their users think of them. `…OfBytes` is what msgpack carries."""
+"""Public names of types, by their names in the code. `…OfBytes` is what msgpack carries."""
 
 IN_PATH: Final = {
     "group": "Name of a consumer group.",
-    "index": "Name of an index.",
+    "index": "Name of a secondary index.",
     "key": "A key, percent-encoded: any bytes.",
     "member": "Id of a node.",
     "stream": "Name of a stream.",
@@ -139,24 +139,24 @@ IN_PATH: Final = {
 REQUEST_HEADERS: Final = {
     "Cute-Request-Id": "A name for this request, for answers and logs; else the node makes one.",
     "Cute-Cluster": "The cluster that the client remembers: refused by the nodes of another one.",
-    "Cute-Stream-Id": "Says what `stream_id` does.",
+    "Cute-Stream-Id": "The same as the parameter `stream_id`.",
     "Idempotency-Key": "1 to 256 visible ASCII characters. The same key again is done once, and"
     " answers the first receipt.",
     "Last-Event-ID": "Offset of the last record that the client of a stream of events has.",
 }
 
 RESPONSE_HEADERS: Final = {
-    "Cute-Node": "Who answers.",
-    "Cute-Leader": "Who leads, as far as that node knows; else empty.",
+    "Cute-Node": "The id of the node that answers.",
+    "Cute-Leader": "The leader's id, as far as that node knows; else empty.",
     "Cute-Term": "Raft's term.",
-    "Cute-Index": "How far that node is. Give it as `after`, and no later read shows less.",
+    "Cute-Index": "That node's Raft index. Give it as `after`, and no later read shows less.",
     "Cute-Cluster": "The cluster's id.",
     "Cute-Request-Id": "The request's name, as in the logs.",
     "Cache-Control": "`no-store`: a kept answer would be an old one.",
 }
 OF_BATCHES: Final = {
     "Cute-Offset": "First record that is meant; the first batch may begin before it.",
-    "Cute-Next-Offset": "Where to go on; the last batch may end behind it.",
+    "Cute-Next-Offset": "The offset to go on from; the last batch may end behind it.",
     "Cute-Log-Start-Offset": "As `log_start_offset` in JSON.",
     "Cute-High-Watermark": "As `high_watermark` in JSON.",
     "Cute-Lag-Ms": "As `lag_ms` in JSON.",
