@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import msgspec
 
@@ -11,7 +11,6 @@ from ..storage.batches.batch import Batch
 from ..storage.batches.codec import CODEC_NONE
 from ..storage.indexes.values import TermType
 from ..storage.numbers import Number
-from .limits import LimitUse
 from .open_jobs import JobCounts
 
 StreamConfig = Mapping[str, int | str | bool]
@@ -308,76 +307,3 @@ class ReadResult:
     term: int
     lag_ms: int
     """Milliseconds since this node last heard from the leader; 0 on the leader."""
-
-
-@dataclass(frozen=True, slots=True)
-class NodeStatus:
-    id: str
-    """Its name in the cluster."""
-    http: str | None
-    """Advertised base URL, as told by the node itself; None until it has been heard from."""
-    raft: str
-    """Where it listens for the others."""
-    role: str
-    """`voter` or `learner`."""
-    state: str
-    """`leader`, `follower`, `candidate`, or `unknown` for a node this one cannot speak for."""
-    match_index: int | None
-    """Newest entry that is known to be on its disk."""
-    connected: bool
-    """Does it speak with this node? One that hangs or is frozen does not."""
-    last_seen_ms: int | None
-    """How long ago it was heard from."""
-    clock_offset_ms: int | None
-    """How far its wall clock is ahead of the majority's; None if it was not heard lately."""
-    version: str | None
-    """Of its build; None until it has been heard from, and of builds that do not say."""
-    drained: bool
-    """It leaves leading to others."""
-    uptime_ms: int | None
-    """This and all below: None if the node is not heard, or runs a build that does not say."""
-    disk_free_bytes: int | None
-    """Room on its data disk."""
-    disk_bytes: int | None
-    """Size of the disk that has its data."""
-    fsync_p99_ms: float | None
-    """Of its write-ahead log, lately; None if nothing was written."""
-    round_trip_ms: float | None
-    """From this node to that one and back."""
-    disk_is_short: bool | None
-    """Too little room: appends are refused while a majority, or the leader, says so."""
-    disk_full_in_ms: int | None
-    """Until then, if the disk goes on filling as it did in each of the last six hours, or on each
-    of the last three days; None if it did not.
-    """
-    damaged_places: int | None
-    """Of its files, that are being repaired."""
-    file_limit: int | None
-    """How many files it may open."""
-    settings: dict[str, int] | None
-    """Those that should be the same on all nodes; ms and bytes."""
-
-
-@dataclass(frozen=True, slots=True)
-class ClusterStatus:
-    cluster_id: str | None
-    node: str
-    """Who answers."""
-    leader: str | None
-    """As far as this node knows."""
-    term: int
-    commit_index: int
-    applied_index: int
-    """How far this node is."""
-    feature_level: int
-    """What all members understand (`levels.py`)."""
-    nodes: list[NodeStatus]
-    """All members."""
-    waits_for: dict[str, str]
-    """While nobody leads: the nodes that are needed and missing, and what is wrong with each."""
-    newest_backup_at: int | None = None
-    """When the newest backup was noted, ms since the epoch; null: there was none."""
-    oldest_record_at: int | None = None
-    """When the oldest record was appended, of those in the 100 oldest streams."""
-    limits: list[LimitUse] = field(default_factory=list)
-    """Those of which 80 % is used, or more; see the [table of limits](limits.md)."""

@@ -13,15 +13,14 @@ from typing import Any, Final
 
 from aiohttp import web
 
+from ...replication.cluster_status import ClusterStatus, NodeStatus
 from ...replication.state.index_definitions import IndexInfo
 from ...replication.state.tokens import Role
 from ...replication.types import (
-    ClusterStatus,
     CommitReceipt,
     GroupInfo,
     GroupPosition,
     LeaseGrant,
-    NodeStatus,
     Receipt,
     StreamInfo,
     TransactionReceipt,

@@ -8,8 +8,8 @@ import logging
 from collections.abc import Iterator
 from dataclasses import dataclass
 
+from ..cluster_status import ClusterStatus, NodeStatus
 from ..runtime import clock
-from ..types import ClusterStatus, NodeStatus
 
 logger = logging.getLogger(__name__)
 

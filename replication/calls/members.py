@@ -11,12 +11,12 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
+from ..cluster_status import NodeStatus
 from ..config import Address
 from ..engine.engine import Engine
 from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
 from ..raft.core import RaftCore
 from ..raft.members import VOTER, Config, added, drained, removed
-from ..types import NodeStatus
 from .status import Status
 from .writes import Writes
 

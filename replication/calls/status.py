@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Mapping
 from itertools import islice
 
+from ..cluster_status import ClusterStatus, NodeStatus
 from ..config import ReplicaConfig
 from ..engine.engine import Engine
 from ..levels import build_version, version_told
@@ -16,7 +17,6 @@ from ..peers.peers import Peers
 from ..raft.core import RaftCore
 from ..raft.members import Member
 from ..runtime import clock
-from ..types import ClusterStatus, NodeStatus
 from .backups import BACKUPS
 from .limits import uses
 from .reads import lag_ms
@@ -203,7 +203,6 @@ class Status:
         core, reports, node = self._core, self._engine.background.reports, member.id
         is_here = node == self._config.id
         is_heard = is_here or reports.is_heard(node)
-        health = reports.health_of(node)
         match: int | None
         seen_s: float | None
         if is_here:
@@ -227,14 +226,6 @@ class Status:
             clock_offset_ms=offsets_ms.get(node),
             version=self._version_of(node),
             drained=member.is_drained,
-            uptime_ms=health.uptime_ms,
-            disk_free_bytes=health.disk_free_bytes,
-            disk_bytes=health.disk_bytes,
-            fsync_p99_ms=None if health.fsync_p99_us is None else health.fsync_p99_us / 1000,
             round_trip_ms=reports.round_trip_ms(node),
-            disk_is_short=health.disk_is_short,
-            disk_full_in_ms=health.disk_full_in_ms,
-            damaged_places=health.damaged_places,
-            file_limit=health.file_limit,
-            settings=health.settings,
+            **reports.health_of(node).status_fields(),
         )

@@ -9,10 +9,11 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from ..cluster_status import Health
 from ..disk.capacity import Capacity
 from ..measures import Measures
 from ..raft.core import RaftCore
-from ..raft.messages import Health, Hello, Report
+from ..raft.messages import Hello, Report
 from ..repair.repairs import Repairs
 from ..runtime import clock
 from .clocks import Clocks
@@ -87,15 +88,15 @@ class Reports:
         measures, capacity = self._measures, self._capacity
         fsync_s = measures.flushes.recent(0.99)
         return Health(
-            int((clock.now() - measures.started_at) * 1000),
-            capacity.free_bytes,
-            capacity.disk_bytes,
-            None if fsync_s is None else int(fsync_s * 1e6),
-            capacity.is_short(),
-            capacity.full_in_ms(),
-            self._repairs.count,
-            measures.file_limit,
-            self.settings,
+            uptime_ms=int((clock.now() - measures.started_at) * 1000),
+            disk_free_bytes=capacity.free_bytes,
+            disk_bytes=capacity.disk_bytes,
+            fsync_p99_us=None if fsync_s is None else int(fsync_s * 1e6),
+            disk_is_short=capacity.is_short(),
+            disk_full_in_ms=capacity.full_in_ms(),
+            damaged_places=self._repairs.count,
+            file_limit=measures.file_limit,
+            settings=self.settings,
         )
 
     # ---- what is said

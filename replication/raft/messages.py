@@ -21,6 +21,7 @@ import xxhash
 
 from ...storage.numbers import Number
 from ...storage.wal.wal import Entry
+from ..cluster_status import Health
 from ..config import Port
 from ..levels import FIRST_LEVEL
 
@@ -112,28 +113,6 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
     """Says that a follower is alive, while its AppendReply waits for its disk. Promises nothing."""
 
     term: Number
-
-
-class Health(msgspec.Struct, frozen=True, array_like=True):
-    """How a node is, as it says itself; None: it does not know, or does not say. Newer builds may
-    add to the end.
-    """
-
-    uptime_ms: Number | None = None
-    disk_free_bytes: Number | None = None
-    disk_bytes: Number | None = None
-    """Size of the disk."""
-    fsync_p99_us: Number | None = None
-    """Of the write-ahead log's, lately."""
-    disk_is_short: bool | None = None
-    """Appends are refused while a majority, or the leader, says so."""
-    disk_full_in_ms: Number | None = None
-    """If it goes on filling as it did; None if it does not."""
-    damaged_places: Number | None = None
-    file_limit: Number | None = None
-    """How many files it may open."""
-    settings: dict[str, int] | None = None
-    """Those that should be the same on all nodes, by the names of a node's settings."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from cute_logger.replication.calls.alarms import PATIENCE_S, REMIND_S, Alarms
+from cute_logger.replication.cluster_status import ClusterStatus, NodeStatus
 from cute_logger.replication.limits import LimitUse
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.types import ClusterStatus, NodeStatus
 
 
 def node(name: str) -> NodeStatus:

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ....replication.types import ClusterStatus
+from ....replication.cluster_status import ClusterStatus
 from ...logs import LAST_LINES, Line
 from ...nearest import unknown
 from ...requests.problems import Problem, invalid

@@ -25,10 +25,10 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector
 
+from ....replication.cluster_status import ClusterStatus
 from ....replication.levels import build_version
 from ....replication.measures import Durations, Vitals
 from ....replication.replica import Replica
-from ....replication.types import ClusterStatus
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
 from ..request import Request
