@@ -94,7 +94,7 @@ class Server:
         await stop_listening(self._listening)
         if self._watching is not None:
             self._watching.cancel()
-        for transport in list(self._context.strangers):
+        for transport in list(self._context.non_http):
             transport.close()
         await self._http.close()
 
@@ -114,11 +114,11 @@ class _Newcomer(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
         cast("Any", transport).max_size = _RECEIVED_BYTES_MAX
-        self._context.strangers.add(self._transport)
+        self._context.non_http.add(self._transport)
         self._slot = ConnectionSlot(self._context, self._transport)
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._context.strangers.discard(self._transport)
+        self._context.non_http.discard(self._transport)
         self._slot.leave()
 
     def data_received(self, data: bytes) -> None:
@@ -131,7 +131,7 @@ class _Newcomer(asyncio.Protocol):
         elif begun[0] == 0:  # of a size: no HTTP begins so, nor do frames
             successor = KafkaConnection(self._broker, self._slot)
         else:
-            self._context.strangers.discard(self._transport)
+            self._context.non_http.discard(self._transport)
             loop = asyncio.get_running_loop()
             successor = HttpConnection(self._context, self._slot, self._http, loop)
         self._transport.set_protocol(successor)

@@ -12,13 +12,17 @@ What a client can make the node hold is bounded:
 from __future__ import annotations
 
 import asyncio
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
-from ...common.units import KiB
 from ...replication.errors import ReplicationError
-from ..requests.admission.access import ANYBODY, STRANGER
+from ..requests.admission.access import STRANGER
+from ..requests.admission.binary_connection import (
+    HEAD_BYTES_MAX,
+    WRITE_BUFFER_BYTES,
+    BinaryConnection,
+)
 from ..requests.admission.context import Context
 from ..requests.admission.slot import ConnectionSlot
 from ..requests.names import checked_name
@@ -37,25 +41,15 @@ FRAMES_PER_TURN: Final = 100
 FRAME_US: Final = 25
 _FRAME_BYTES: Final = 128
 """A small append, and what it takes; see `Turns`."""
-HEAD_BYTES_MAX: Final = 64 * KiB
-"""A frame may have so much beside what is a body in HTTP."""
-WATCH_S: Final = 30.0
-"""So often somebody looks: a frame or an answer that made no way since then ends the connection."""
-IDLE_S: Final = 600.0
-"""A connection on which nothing was asked for so long is closed."""
-_WRITE_BUFFER_BYTES: Final = 256 * KiB
 _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 
 
-class FramedConnection(asyncio.Protocol):
+class FramedConnection(BinaryConnection):
     """Takes over a connection that began with the preamble, which it receives again."""
 
     def __init__(self, context: Context, feeds: Feeds, slot: ConnectionSlot) -> None:
-        self._context = context
+        super().__init__(context, slot)
         self._feeds = feeds
-        self._slot = slot
-        self._transport: asyncio.Transport
-        self._caller = ANYBODY if context.access.is_open else STRANGER
         self._identifying: asyncio.Task[None] | None = None
         self._reader = FrameReader(HEAD_BYTES_MAX)
         """Larger frames are for those who are known."""
@@ -71,33 +65,15 @@ class FramedConnection(asyncio.Protocol):
         self._turn_wait: asyncio.Task[None] | None = None
         """Others are served first."""
         self._is_turn_due = False
-        self._is_read_paused = False
-        self._is_write_paused = False
-        self._is_closing = False
-        self._watch: asyncio.TimerHandle | None = None
-        self._frames = 0
-        self._resumed = 0
-        self._seen = (-1, 0, False)
-        """At the last look: frames, resumptions of writing, whether a frame had begun to come."""
-        self._idle_s = 0.0
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        self._transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self._watch_later()
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._is_closing = True
-        self._context.strangers.discard(self._transport)
-        self._slot.leave()
+        super().connection_lost(exc)
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
         self._answers.clear()
         for subscriber in self._subscribers.values():
             subscriber.end()
         self._subscribers.clear()
-        if self._watch is not None:
-            self._watch.cancel()
 
     # ---- what comes
 
@@ -133,10 +109,6 @@ class FramedConnection(asyncio.Protocol):
         greeting = hello(self._context, size_max, REQUESTS_MAX, needs_token=needs_token)
         self._transport.write(greeting)
 
-    @property
-    def _size_max(self) -> int:
-        return self._context.config.body_bytes_max + HEAD_BYTES_MAX
-
     def _on_token(self, frame: Frame) -> None:
         """Find out who the client is, before it asks for anything."""
         if frame.kind != frames.TOKEN or self._identifying is not None:
@@ -167,18 +139,19 @@ class FramedConnection(asyncio.Protocol):
         self._regulate()
 
     def _begin_frames(self, has_turn: bool) -> None:
-        turns, first = self._context.turns, self._frames
+        turns, count = self._context.turns, 0
         if turns.is_over and not has_turn:
             self._await_turn()
         while not self._is_full and not self._is_closing:
-            if self._frames - first == FRAMES_PER_TURN:
+            if count == FRAMES_PER_TURN:
                 self._await_turn()
                 break
             frame = self._reader.next()
             if frame is None:
                 self._hold_partial()
                 break
-            self._frames += 1
+            count += 1
+            self._moves += 1
             self._slot.heard()
             if self._caller is STRANGER:
                 self._on_token(frame)
@@ -188,7 +161,7 @@ class FramedConnection(asyncio.Protocol):
                 self._under_way += 1
                 self._begin_append(frame)
         if not has_turn:
-            turns.spend(FRAME_US * (self._frames - first))
+            turns.spend(FRAME_US * count)
 
     def _await_turn(self) -> None:
         """Go on with what has come when it is this client's turn, and read no more until then."""
@@ -258,23 +231,8 @@ class FramedConnection(asyncio.Protocol):
             self._under_way >= REQUESTS_MAX or self._is_write_paused or self._turn_wait is not None
         )
 
-    def _regulate(self) -> None:
-        """Read on only while there is room."""
-        if self._is_closing or self._is_full == self._is_read_paused:
-            return
-        self._is_read_paused = self._is_full
-        if self._is_read_paused:
-            self._transport.pause_reading()
-        else:
-            self._transport.resume_reading()
-
-    def pause_writing(self) -> None:
-        self._is_write_paused = True
-        self._regulate()
-
     def resume_writing(self) -> None:
-        self._is_write_paused = False
-        self._resumed += 1
+        super().resume_writing()
         for subscriber in self._subscribers.values():
             subscriber.look_for_room()
         if self._is_read_paused:
@@ -301,7 +259,7 @@ class FramedConnection(asyncio.Protocol):
             return
         self._answers.append(frame)
         self._pushed_bytes += len(frame)
-        if self._pushed_bytes >= _WRITE_BUFFER_BYTES:
+        if self._pushed_bytes >= WRITE_BUFFER_BYTES:
             self._flush()
         else:
             self._have_turn()
@@ -341,27 +299,15 @@ class FramedConnection(asyncio.Protocol):
         self._is_closing = True
         self._transport.close()
 
-    # ---- what does not come, or go
+    def _end_stalled(self, detail: str) -> None:
+        self._end(invalid("frame", detail))
 
-    def _watch_later(self) -> None:
-        self._watch = asyncio.get_running_loop().call_later(WATCH_S, self._look)
+    def _is_in_use(self) -> bool:
+        return self._under_way > 0 or bool(self._subscribers)
 
-    def _look(self) -> None:
-        """End a connection on which nothing has moved since the last look."""
-        has_part = self._reader.held_bytes > 0
-        before, self._seen = self._seen, (self._frames, self._resumed, has_part)
-        is_in_use = self._under_way > 0 or bool(self._subscribers)
-        if self._seen != before or (is_in_use and not self._is_write_paused):
-            self._idle_s = 0.0
-        elif self._is_write_paused:
-            self._transport.abort()
-        elif has_part:
-            self._end(invalid("frame", f"did not arrive within {WATCH_S:.0f} s"))
-        else:
-            self._idle_s += WATCH_S
-            if self._idle_s >= IDLE_S:
-                self._transport.close()
-        self._watch_later()
+    def _partial_progress(self) -> int:
+        # More bytes of the same frame are no progress: all of it has to come within one interval.
+        return min(self._reader.held_bytes, 1)
 
 
 def _follow_head(payload: bytes) -> FollowHead:

@@ -20,12 +20,13 @@ import asyncio
 import logging
 from collections import deque
 from time import perf_counter
-from typing import Final, cast
+from typing import Final
 
 from ...common.units import KiB
 from ...replication.errors import ReplicationError
 from ...storage.filesystem import Buffer
 from ..requests.admission.access import ANYBODY, STRANGER
+from ..requests.admission.binary_connection import HEAD_BYTES_MAX, BinaryConnection
 from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import Problem
 from .broker import Broker
@@ -41,15 +42,8 @@ logger = logging.getLogger(__name__)
 
 REQUESTS_MAX: Final = 256
 """Under way at a time on one connection."""
-HEAD_BYTES_MAX: Final = 64 * KiB
-"""A request may have so much beside what is a body in HTTP; of a client who is not known, all."""
-WATCH_S: Final = 30.0
-"""So often somebody looks: a request or an answer that made no way since ends the connection."""
-IDLE_S: Final = 600.0
-"""A connection on which nothing was asked for so long is closed."""
 _ROOM_S: Final = 0.05
 """So often it is looked whether there is room for a request."""
-_WRITE_BUFFER_BYTES: Final = 256 * KiB
 _WAITING_BYTES: Final = 64 * KiB
 """So much may come and wait behind the request that is handled."""
 
@@ -69,15 +63,12 @@ class _Answer:
         self.parts: list[Buffer] | None = None
 
 
-class KafkaConnection(asyncio.Protocol):
+class KafkaConnection(BinaryConnection):
     """Takes over a connection whose first byte, which it receives again, is 0."""
 
     def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
+        super().__init__(broker.context, slot)
         self._broker = broker
-        self._context = broker.context
-        self._slot = slot
-        self._transport: asyncio.Transport
-        self._caller = ANYBODY if broker.context.access.is_open else STRANGER
         self._secret: str | None = None
         self._received = Received()
         self._wanted = 0
@@ -93,28 +84,14 @@ class KafkaConnection(asyncio.Protocol):
         """That request, once the client is within its quota."""
         self._room_wait: asyncio.TimerHandle | None = None
         self._is_flush_due = False
-        self._is_read_paused = False
-        self._is_write_paused = False
-        self._is_closing = False
-        self._watch: asyncio.TimerHandle
-        self._moves = 0
-        """Requests that came, and times the client took what waited for it."""
-        self._seen = (-1, 0)
-        """At the last look: moves, and bytes that had come of a request."""
-        self._idle_s = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._transport = cast("asyncio.Transport", transport)
-        self._transport.set_write_buffer_limits(_WRITE_BUFFER_BYTES)
-        self._watch_later()
+        super().connection_made(transport)
         if self._slot.is_surplus:
             self._end(f"{self._context.connections} connections are open")
 
     def connection_lost(self, exc: BaseException | None) -> None:
-        self._is_closing = True
-        self._context.strangers.discard(self._transport)
-        self._slot.leave()
-        self._watch.cancel()
+        super().connection_lost(exc)
         if self._room_wait is not None:
             self._room_wait.cancel()
         if self._task is not None:
@@ -136,7 +113,7 @@ class KafkaConnection(asyncio.Protocol):
     def _work(self) -> None:
         """Begin on what has arrived, as far as there is room."""
         try:
-            while not (self._is_full or self._is_closing):
+            while not (self._is_busy or self._is_closing):
                 data = self._next()
                 if data is None:
                     break
@@ -157,8 +134,9 @@ class KafkaConnection(asyncio.Protocol):
             if head is None:
                 return None
             (self._wanted,) = SIZE.unpack(head)
-            if not 0 < self._wanted <= self._size_max:
-                raise MalformedRequest(f"{self._wanted} bytes; at most {self._size_max} are taken")
+            size_max = HEAD_BYTES_MAX if self._caller is STRANGER else self._size_max
+            if not 0 < self._wanted <= size_max:
+                raise MalformedRequest(f"{self._wanted} bytes; at most {size_max} are taken")
         if not self._reserved:
             try:
                 self._context.bodies.take(self._wanted, self._wanted)
@@ -174,12 +152,6 @@ class KafkaConnection(asyncio.Protocol):
     def _look_again(self) -> None:
         self._room_wait = None
         self._work()
-
-    @property
-    def _size_max(self) -> int:
-        if self._caller is STRANGER:
-            return HEAD_BYTES_MAX
-        return self._context.config.body_bytes_max + HEAD_BYTES_MAX
 
     def _begin(self, data: bytes) -> None:
         """Raises MalformedRequest."""
@@ -264,7 +236,8 @@ class KafkaConnection(asyncio.Protocol):
             self._end(None)
 
     @property
-    def _is_full(self) -> bool:
+    def _is_busy(self) -> bool:
+        """Whether the next request has to wait."""
         return (
             self._task is not None
             or self._is_write_paused
@@ -272,18 +245,10 @@ class KafkaConnection(asyncio.Protocol):
             or len(self._answers) >= REQUESTS_MAX
         )
 
-    def _regulate(self) -> None:
-        """Read on while what comes is soon begun, or little waits. Who reads hears, too, that the
-        client has gone.
-        """
-        has_enough = self._is_full and self._received.size >= _WAITING_BYTES
-        if self._is_closing or has_enough == self._is_read_paused:
-            return
-        self._is_read_paused = has_enough
-        if self._is_read_paused:
-            self._transport.pause_reading()
-        else:
-            self._transport.resume_reading()
+    @property
+    def _is_full(self) -> bool:
+        # A busy connection reads on while little waits: only a reader notices that its client left.
+        return self._received.size >= _WAITING_BYTES and self._is_busy
 
     # ---- what goes
 
@@ -332,13 +297,8 @@ class KafkaConnection(asyncio.Protocol):
         self._context.answers.give_back(self._held_bytes)
         self._held_bytes = 0
 
-    def pause_writing(self) -> None:
-        self._is_write_paused = True
-        self._regulate()
-
     def resume_writing(self) -> None:
-        self._is_write_paused = False
-        self._moves += 1
+        super().resume_writing()
         self._give_back()
         self._work()
 
@@ -352,23 +312,11 @@ class KafkaConnection(asyncio.Protocol):
         self._is_closing = True
         self._transport.close()
 
-    # ---- what does not come, or go
+    def _end_stalled(self, detail: str) -> None:
+        self._end(f"a request {detail}")
 
-    def _watch_later(self) -> None:
-        self._watch = asyncio.get_running_loop().call_later(WATCH_S, self._look)
+    def _is_in_use(self) -> bool:
+        return bool(self._answers)
 
-    def _look(self) -> None:
-        """End a connection on which nothing has moved since the last look."""
-        before, self._seen = self._seen, (self._moves, self._received.size)
-        has_part = self._wanted > 0 or self._received.size > 0
-        if self._seen != before or (self._answers and not self._is_write_paused):
-            self._idle_s = 0.0
-        elif self._is_write_paused:
-            self._transport.abort()
-        elif has_part:
-            self._end(f"a request did not arrive within {WATCH_S:.0f} s")
-        else:
-            self._idle_s += WATCH_S
-            if self._idle_s >= IDLE_S:
-                self._transport.close()
-        self._watch_later()
+    def _partial_progress(self) -> int:
+        return self._received.size + (SIZE.size if self._wanted else 0)

@@ -10,6 +10,7 @@ from functools import partial
 import msgpack
 import pytest
 
+from cute_logger.node.requests.admission import binary_connection
 from support.door import (
     APPEND,
     HELLO,
@@ -38,6 +39,7 @@ async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> Non
             "frame_bytes_max": 8 * MIB + 64 * KIB,
             "requests_max": 1024,
             "cluster": node.replica.status.cluster_id,
+            "beat_ms": 1000,
         }
         end.send(append(7, batch(b"a", b"b")))
         answer = await end.frame()
@@ -212,7 +214,7 @@ async def test_what_is_no_frame_ends_the_connection(node, size) -> None:
         assert answer.request_id == 0
         assert answer.problem()["field"] == "frame"
         await end.until_closed()
-    await node.until(lambda: not node.context.strangers)
+    await node.until(lambda: not node.context.non_http)
 
 
 async def test_what_was_asked_before_a_broken_frame_is_carried_out(node) -> None:
@@ -248,7 +250,7 @@ async def test_a_connection_without_a_frame_is_closed(node, monkeypatch) -> None
 
 
 async def test_a_frame_that_does_not_come_is_given_up(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.frames.connection.WATCH_S", 0.05)
+    monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
     async with door(node.config.http) as end:
         await end.frame()
         end.send(append(1, batch(b"a"))[:-1])
@@ -263,20 +265,20 @@ async def test_a_frame_that_begins_after_a_rest_has_its_time(node) -> None:
     sent = append(1, batch(b"a"))
     async with door(node.config.http) as end:
         await end.frame()
-        (transport,) = node.context.strangers
+        (transport,) = node.context.non_http
         protocol = transport.get_protocol()
         for _ in range(3):
-            protocol._look()
+            protocol._check_progress()
         end.send(sent[:-1])
         await node.until(lambda: node.context.bodies.taken > 0)
-        protocol._look()
+        protocol._check_progress()
         end.send(sent[-1:])
         assert (await end.frame()).kind == RECEIPT
 
 
 async def test_a_connection_that_rests_is_closed_in_the_end(node, monkeypatch) -> None:
-    monkeypatch.setattr("cute_logger.node.frames.connection.WATCH_S", 0.05)
-    monkeypatch.setattr("cute_logger.node.frames.connection.IDLE_S", 0.2)
+    monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
+    monkeypatch.setattr(binary_connection, "IDLE_S", 0.2)
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -337,7 +339,7 @@ async def _flood(end: DoorEnd, request_bytes: int) -> None:
 async def test_a_client_that_takes_no_answers_is_read_no_more_and_cut_off(
     node, monkeypatch
 ) -> None:
-    monkeypatch.setattr("cute_logger.node.frames.connection.WATCH_S", 0.5)
+    monkeypatch.setattr(binary_connection, "WATCH_S", 0.5)
     async with door(node.config.http) as end:
         with pytest.raises(ConnectionError):
             await _flood(end, 200)

@@ -214,7 +214,7 @@ async def test_a_client_that_takes_nothing_holds_little_memory(node) -> None:
     async with door(node.config.http) as end:
         await end.frame()
         end.send(follow(1, credit=16 << 20))
-        (transport,) = node.context.strangers
+        (transport,) = node.context.non_http
         for _ in range(12):
             await node.append("orders", "x" * 1_000_000)
         assert transport.get_write_buffer_size() < 3 << 20

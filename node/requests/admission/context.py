@@ -88,7 +88,7 @@ class Context:
         self.connections = 0
         self.idle: dict[Yielding, None] = {}
         """Open connections for whose clients the node waits, the longest first."""
-        self.strangers: set[asyncio.Transport] = set()
+        self.non_http: set[asyncio.Transport] = set()
         """Open connections that do not speak HTTP, or have not spoken yet."""
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
         self.answers = Budget("answers", config.answers_bytes_max)
@@ -174,15 +174,6 @@ class Context:
         if given is not None and _REQUEST_ID.fullmatch(given):
             return given
         return f"{self._prefix}-{next(self._numbers):x}"
-
-    @contextmanager
-    def counted(self) -> Iterator[None]:
-        """Count one request as under way."""
-        self.begin()
-        try:
-            yield
-        finally:
-            self.end()
 
     def begin(self) -> None:
         """Count one request as under way, until `end`."""

@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.kafka import broker, connection
+from cute_logger.node.kafka import broker
 from cute_logger.node.kafka.broker import node_numbers
+from cute_logger.node.requests.admission import binary_connection
 from cute_logger.node.requests.reads import freshness
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
 
@@ -237,7 +238,7 @@ def epoch_asked() -> dict[str, Any]:
 
 
 async def test_who_says_nothing_more_is_cut_off(node: Any, monkeypatch: Any) -> None:
-    monkeypatch.setattr(connection, "WATCH_S", 0.05)
+    monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
     async with kafka(node.config.http) as end:
         end.writer.write(struct.pack(">i", 100) + b"abc")
         await end.until_closed()

@@ -1,0 +1,102 @@
+"""The base of framed and Kafka connections: flow control, and closing those that are stuck."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from typing import Final, cast
+
+from ....common.units import KiB
+from .access import ANYBODY, STRANGER
+from .context import Context
+from .slot import ConnectionSlot
+
+HEAD_BYTES_MAX: Final = 64 * KiB
+"""Room in a request beyond `body_bytes_max`, and the whole limit until the client authenticates."""
+WRITE_BUFFER_BYTES: Final = 256 * KiB
+WATCH_S: Final = 30.0
+"""Interval of the watchdog, which closes a connection whose request or answer made no progress."""
+IDLE_S: Final = 600.0
+"""Time without a request after which a connection is closed."""
+
+
+class BinaryConnection(asyncio.Protocol, ABC):
+    def __init__(self, context: Context, slot: ConnectionSlot) -> None:
+        self._context = context
+        self._slot = slot
+        self._transport: asyncio.Transport
+        self._caller = ANYBODY if context.access.is_open else STRANGER
+        self._is_read_paused = False
+        self._is_write_paused = False
+        self._is_closing = False
+        self._watchdog: asyncio.TimerHandle
+        self._moves = 0
+        """Count of whole requests received, plus times that the client drained the write buffer."""
+        self._seen = (-1, 0)
+        """The values of `_moves` and `_partial_progress` at the watchdog's last check."""
+        self._idle_s = 0.0
+
+    @property
+    @abstractmethod
+    def _is_full(self) -> bool:
+        """Whether reading from the socket has to pause."""
+
+    @abstractmethod
+    def _is_in_use(self) -> bool:
+        """Return whether the client waits for something from the node."""
+
+    @abstractmethod
+    def _partial_progress(self) -> int:
+        """Return 0 without a partial request, else a number that changes as it makes progress."""
+
+    @abstractmethod
+    def _end_stalled(self, detail: str) -> None:
+        """Close the connection because the rest of a request does not arrive."""
+
+    @property
+    def _size_max(self) -> int:
+        return self._context.config.body_bytes_max + HEAD_BYTES_MAX
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast("asyncio.Transport", transport)
+        self._transport.set_write_buffer_limits(WRITE_BUFFER_BYTES)
+        self._watchdog = asyncio.get_running_loop().call_later(WATCH_S, self._check_progress)
+
+    def connection_lost(self, exc: BaseException | None) -> None:
+        self._is_closing = True
+        self._context.non_http.discard(self._transport)
+        self._slot.leave()
+        self._watchdog.cancel()
+
+    def pause_writing(self) -> None:
+        self._is_write_paused = True
+        self._regulate()
+
+    def resume_writing(self) -> None:
+        self._is_write_paused = False
+        self._moves += 1
+
+    def _regulate(self) -> None:
+        """Pause or resume reading, as `_is_full` says."""
+        if self._is_closing or self._is_full == self._is_read_paused:
+            return
+        self._is_read_paused = not self._is_read_paused
+        if self._is_read_paused:
+            self._transport.pause_reading()
+        else:
+            self._transport.resume_reading()
+
+    def _check_progress(self) -> None:
+        partial = self._partial_progress()
+        before, self._seen = self._seen, (self._moves, partial)
+        if self._seen != before or (self._is_in_use() and not self._is_write_paused):
+            self._idle_s = 0.0
+        elif self._is_write_paused:
+            self._transport.abort()  # `close` would wait for the buffer that nobody reads
+        elif partial:
+            self._end_stalled(f"did not arrive within {WATCH_S:.0f} s")
+        else:
+            self._idle_s += WATCH_S
+            if self._idle_s >= IDLE_S:
+                self._transport.close()
+        self._watchdog = asyncio.get_running_loop().call_later(WATCH_S, self._check_progress)
