@@ -1,13 +1,13 @@
 """Everything that can be set about a node, in one table.
 
-Each row of SETTINGS is a key of the TOML file, a flag (`--http-advertise`) and an environment
+Each field of NodeConfig is a key of the TOML file, a flag (`--http-advertise`) and an environment
 variable (`CUTE_HTTP_ADVERTISE`); `config_sources.py` reads them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, Final
 
 from ..common.units import MiB
@@ -34,49 +34,269 @@ class ConfigError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
+class Setting:
+    """A field of `NodeConfig`, as flags, files, reloads and the reference need it."""
+
+    name: str
+    default: Any
+    """`dataclasses.MISSING` for a setting that has none."""
+    parse: Callable[[Any], Any]
+    """Parser of a TOML value or a string; its ValueError says what is wanted."""
+    help: str
+    takes: Takes
+    metavar: str
+    """Placeholder for the flag's value in the help; empty for a flag that takes none."""
+    replica: str | None
+    """Name of the field in the replica's `Timing` or `Limits` that gets the value."""
+
+    def needs_restart(self, old: NodeConfig, new: NodeConfig) -> bool:
+        """Return whether a node that runs with `old` must restart to use the value in `new`."""
+        values = getattr(old, self.name), getattr(new, self.name)
+        if values[0] == values[1] or self.takes is Takes.RELOAD:
+            return False
+        return self.takes is Takes.RESTART or None in values
+
+    @property
+    def flag(self) -> str:
+        return "--" + self.name.replace("_", "-")
+
+    @property
+    def variable(self) -> str:
+        return VARIABLE_PREFIX + self.name.upper()
+
+
+def _setting(
+    default: Any,
+    parse: Callable[[Any], Any],
+    text: str,
+    takes: Takes = Takes.RELOAD,
+    *,
+    metavar: str = "",
+    replica: str | None = None,
+) -> Any:
+    """Declare a field of `NodeConfig`; `text` is its help, the rest is as in `Setting`."""
+    metavar = parse.metavar if isinstance(parse, Number) else metavar
+    row = {"parse": parse, "help": text, "takes": takes, "metavar": metavar, "replica": replica}
+    return field(default=default, metadata=row)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
     """A node's settings, checked. Durations are milliseconds, sizes bytes."""
 
-    id: str
-    data: str
-    cluster: Mapping[str, Address]
-    """Raft addresses of all nodes by id, this one's own included; the log may know better."""
-    raft: Address
-    join: bool = False
-    http: Address = ("127.0.0.1", 8101)
-    http_advertise: str | None = None
-    http_hosts: frozenset[str] = frozenset()
-    insecure: bool = False
-    root_token_file: str | None = None
-    tls_cert: str | None = None
-    tls_key: str | None = None
-    tls_ca: str | None = None
-    log_level: str = "info"
-    log_format: str = "text"
-    drain_timeout: int = 5_000
-    body_bytes_max: int = 8 * MiB
-    bodies_bytes_max: int = 32 * MiB
-    answers_bytes_max: int = 32 * MiB
-    polls_max: int = 1024
-    connections_max: int = 2048
-    kafka_partitions: int = 1
-    append_period: int = 100
-    election_timeout_min: int = 500
-    election_timeout_max: int = 1_000
-    check_quorum: int = 1_000
-    cache_bytes: int = 16 * MiB
-    wal_segment_bytes: int = 64 * MiB
-    wal_retain_bytes: int = 128 * MiB
-    catchup_bytes_per_s: int = 112 * MiB
-    disk_reserve: int = 256 * MiB
-    checkpoint_bytes: int = 64 * MiB
-    checkpoint_period: int = 60_000
-    clock_offset_max: int = 10_000
-    retention_period: int = 5_000
-    scrub_bytes_per_s: int = 4 * MiB
-    scrub_pause: int = 86_400_000
-    compaction_period: int = 5_000
-    compaction_bytes_per_s: int = 8 * MiB
+    id: str = _setting(
+        MISSING,
+        parse_node_id,
+        "This node's name; its data folder remembers it and refuses another.",
+        Takes.RESTART,
+        metavar="ID",
+    )
+    data: str = _setting(
+        MISSING,
+        parse_path,
+        "Data folder; made if missing, locked while in use.",
+        Takes.RESTART,
+        metavar="DIR",
+    )
+    cluster: Mapping[str, Address] = _setting(
+        MISSING,
+        parse_cluster,
+        "Raft addresses of all nodes, this one included.",
+        Takes.RESTART,
+        metavar="n1=HOST:PORT,…",
+    )
+    """The members at bootstrap; the Raft log may know later changes."""
+    join: bool = _setting(
+        False,
+        parse_flag,
+        "Found no cluster and wait to be added: for new nodes, and for replaced disks if"
+        " `cluster` does not list the members of today.",
+        Takes.RESTART,
+    )
+    raft: Address = _setting(  # noqa: RUF009  # it returns a `field`
+        MISSING,
+        parse_address,
+        "Where to listen for peers, if that differs from what they dial, in `cluster`.",
+        Takes.RESTART,
+        metavar="HOST:PORT",
+    )
+    http: Address = _setting(  # noqa: RUF009  # it returns a `field`
+        ("127.0.0.1", 8101),
+        parse_address,
+        "Where to listen for clients.",
+        Takes.RESTART,
+        metavar="HOST:PORT",
+    )
+    http_advertise: str | None = _setting(
+        None,
+        parse_url,
+        "Base URL told to peers and redirected clients; without it `http`.",
+        Takes.RESTART,
+        metavar="URL",
+    )
+    http_hosts: frozenset[str] = _setting(
+        frozenset(),
+        parse_names,
+        "More names that browsers may ask this node by; programs may use any.",
+        metavar="NAME,…",
+    )
+    insecure: bool = _setting(
+        False, parse_flag, "Allow addresses other than loopback without TLS and a root token."
+    )
+    root_token_file: str | None = _setting(
+        None,
+        parse_path,
+        "A file with one line, the same on all nodes: the token that may do everything. Two lines"
+        " while one token replaces the other.",
+        Takes.SWITCH,
+        metavar="FILE",
+    )
+    tls_cert: str | None = _setting(
+        None,
+        parse_path,
+        "This node's certificate (PEM): with it both ports speak TLS.",
+        Takes.SWITCH,
+        metavar="FILE",
+    )
+    tls_key: str | None = _setting(
+        None, parse_path, "The key of that certificate.", Takes.SWITCH, metavar="FILE"
+    )
+    tls_ca: str | None = _setting(
+        None,
+        parse_path,
+        "The CA that has signed the certificates of all nodes.",
+        Takes.SWITCH,
+        metavar="FILE",
+    )
+    log_level: str = _setting(
+        "info",
+        Choice(("debug", "info", "warning", "error"), {"warn": "warning"}),
+        "Least level logged: `debug`, `info`, `warning`, `error`.",
+        metavar="LEVEL",
+    )
+    log_format: str = _setting(
+        "text", Choice(("text", "json")), "`text` or `json`, one line an event.", metavar="FORMAT"
+    )
+    drain_timeout: int = _setting(
+        5_000, duration(0, 60_000), "How long a stopping node waits for requests under way."
+    )
+    body_bytes_max: int = _setting(8 * MiB, size(4096, 8 * MiB), "Largest request body.")
+    bodies_bytes_max: int = _setting(
+        32 * MiB, size(MiB, 1024 * MiB), "Request bodies held at a time; above it 429."
+    )
+    answers_bytes_max: int = _setting(
+        32 * MiB, size(16 * MiB, 1024 * MiB), "Read answers held at a time; above it 429."
+    )
+    polls_max: int = _setting(
+        1024, Number(1, 100_000), "Reads that wait for records at a time; above it 429."
+    )
+    connections_max: int = _setting(
+        2048, Number(1, 100_000), "Open HTTP connections; above it 429."
+    )
+    kafka_partitions: int = _setting(
+        1,
+        Number(1, PARTITIONS_MAX),
+        "Partitions of a topic whose Kafka client does not say how many; the leader's counts.",
+    )
+    append_period: int = _setting(
+        100, duration(5, 10_000), "Heartbeat of an idle leader.", replica="append_period_s"
+    )
+    election_timeout_min: int = _setting(
+        500,
+        duration(20, 60_000),
+        "Shortest silence before an election; over 3 × `append_period`.",
+        replica="election_timeout_s_min",
+    )
+    election_timeout_max: int = _setting(
+        1_000,
+        duration(21, 60_000),
+        "Longest silence before an election.",
+        replica="election_timeout_s_max",
+    )
+    check_quorum: int = _setting(
+        1_000,
+        duration(10, 60_000),
+        "A leader that hears from no majority so long steps down.",
+        replica="check_quorum_s",
+    )
+    cache_bytes: int = _setting(
+        16 * MiB,
+        size(MiB, 1024 * 1024 * MiB),
+        "Memory for batches that readers may want, of all streams: the newest, and those that"
+        " were read last.",
+        replica="cache_bytes",
+    )
+    wal_segment_bytes: int = _setting(
+        64 * MiB,
+        size(MiB, 1024 * MiB),
+        "Size of a write-ahead log file.",
+        replica="wal_segment_bytes",
+    )
+    wal_retain_bytes: int = _setting(
+        128 * MiB,
+        size(0, 1024 * 1024 * MiB),
+        "Log kept behind the checkpoint for nodes that were away; who needs more gets a snapshot.",
+        replica="wal_retain_bytes",
+    )
+    catchup_bytes_per_s: int = _setting(
+        112 * MiB,
+        size(MiB // 16, 1024 * 1024 * MiB),
+        "How fast this node fetches a snapshot, per second: the leader has other work.",
+        replica="catchup_bytes_per_s",
+    )
+    disk_reserve: int = _setting(
+        256 * MiB,
+        size(MiB, 1024 * 1024 * MiB),
+        "Room kept free on the disk: below it appends are refused with 507, reads and deletes"
+        " go on.",
+        replica="disk_reserve_bytes",
+    )
+    checkpoint_bytes: int = _setting(
+        64 * MiB,
+        size(MiB, 1024 * MiB),
+        "Applied bytes between checkpoints: bounds the replay after a crash.",
+        replica="checkpoint_bytes",
+    )
+    checkpoint_period: int = _setting(
+        60_000, duration(1_000, 3_600_000), "Time between checkpoints.", replica="checkpoint_s"
+    )
+    clock_offset_max: int = _setting(
+        10_000,
+        duration(100, 3_600_000),
+        "A leader whose clock differs by more from the majority's stamps by theirs, and"
+        " removes nothing by age.",
+        replica="clock_offset_max_s",
+    )
+    retention_period: int = _setting(
+        5_000,
+        duration(100, 3_600_000),
+        "How often the leader looks for records that need not be kept any longer.",
+        replica="retention_period_s",
+    )
+    scrub_bytes_per_s: int = _setting(
+        4 * MiB,
+        size(0, 1024 * MiB),
+        "Pace at which a node reads all its segments in the background, to find damage; 0: never.",
+        replica="scrub_bytes_per_s",
+    )
+    scrub_pause: int = _setting(
+        86_400_000,
+        duration(1_000, 366 * 86_400_000),
+        "Time between two such rounds; the first begins soon after the start.",
+        replica="scrub_pause_s",
+    )
+    compaction_period: int = _setting(
+        5_000,
+        duration(100, 3_600_000),
+        "How often the leader looks for streams that are to be compacted.",
+        replica="compaction_period_s",
+    )
+    compaction_bytes_per_s: int = _setting(
+        8 * MiB,
+        size(MiB // 16, 1024 * MiB),
+        "Pace at which a node reads segments to compact them.",
+        replica="compaction_bytes_per_s",
+    )
 
     @property
     def http_url(self) -> str:
@@ -142,237 +362,7 @@ class NodeConfig:
                 )
 
 
-@dataclass(frozen=True, slots=True)
-class Setting:
-    """One row: `parse` takes a TOML value or a string; its ValueError says what is wanted."""
-
-    name: str
-    parse: Callable[[Any], Any]
-    metavar: str
-    help: str
-    takes: Takes = Takes.RELOAD
-
-    def needs_restart(self, old: NodeConfig, new: NodeConfig) -> bool:
-        """Does a node that runs with `old` need one for its value in `new`?"""
-        values = getattr(old, self.name), getattr(new, self.name)
-        if values[0] == values[1] or self.takes is Takes.RELOAD:
-            return False
-        return self.takes is Takes.RESTART or None in values
-
-    @property
-    def flag(self) -> str:
-        return "--" + self.name.replace("_", "-")
-
-    @property
-    def variable(self) -> str:
-        return VARIABLE_PREFIX + self.name.upper()
-
-
-_ROWS = (
-    Setting(
-        "id",
-        parse_node_id,
-        "ID",
-        "This node's name; its data folder remembers it and refuses another.",
-        Takes.RESTART,
-    ),
-    Setting(
-        "data",
-        parse_path,
-        "DIR",
-        "Data folder; made if missing, locked while in use.",
-        Takes.RESTART,
-    ),
-    Setting(
-        "cluster",
-        parse_cluster,
-        "n1=HOST:PORT,…",
-        "Raft addresses of all nodes, this one included.",
-        Takes.RESTART,
-    ),
-    Setting(
-        "join",
-        parse_flag,
-        "",
-        "Found no cluster and wait to be added: for new nodes, and for replaced disks if"
-        " `cluster` does not list the members of today.",
-        Takes.RESTART,
-    ),
-    Setting(
-        "raft",
-        parse_address,
-        "HOST:PORT",
-        "Where to listen for peers, if that differs from what they dial, in `cluster`.",
-        Takes.RESTART,
-    ),
-    Setting("http", parse_address, "HOST:PORT", "Where to listen for clients.", Takes.RESTART),
-    Setting(
-        "http_advertise",
-        parse_url,
-        "URL",
-        "Base URL told to peers and redirected clients; without it `http`.",
-        Takes.RESTART,
-    ),
-    Setting(
-        "http_hosts",
-        parse_names,
-        "NAME,…",
-        "More names that browsers may ask this node by; programs may use any.",
-    ),
-    Setting(
-        "insecure",
-        parse_flag,
-        "",
-        "Allow addresses other than loopback without TLS and a root token.",
-    ),
-    Setting(
-        "root_token_file",
-        parse_path,
-        "FILE",
-        "A file with one line, the same on all nodes: the token that may do everything. Two lines"
-        " while one token replaces the other.",
-        Takes.SWITCH,
-    ),
-    Setting(
-        "tls_cert",
-        parse_path,
-        "FILE",
-        "This node's certificate (PEM): with it both ports speak TLS.",
-        Takes.SWITCH,
-    ),
-    Setting("tls_key", parse_path, "FILE", "The key of that certificate.", Takes.SWITCH),
-    Setting(
-        "tls_ca",
-        parse_path,
-        "FILE",
-        "The CA that has signed the certificates of all nodes.",
-        Takes.SWITCH,
-    ),
-    Setting(
-        "log_level",
-        Choice(("debug", "info", "warning", "error"), {"warn": "warning"}),
-        "LEVEL",
-        "Least level logged: `debug`, `info`, `warning`, `error`.",
-    ),
-    Setting(
-        "log_format", Choice(("text", "json")), "FORMAT", "`text` or `json`, one line an event."
-    ),
-    Setting(
-        "drain_timeout",
-        duration(0, 60_000),
-        "TIME",
-        "How long a stopping node waits for requests under way.",
-    ),
-    Setting("body_bytes_max", size(4096, 8 * MiB), "SIZE", "Largest request body."),
-    Setting(
-        "bodies_bytes_max",
-        size(MiB, 1024 * MiB),
-        "SIZE",
-        "Request bodies held at a time; above it 429.",
-    ),
-    Setting(
-        "answers_bytes_max",
-        size(16 * MiB, 1024 * MiB),
-        "SIZE",
-        "Read answers held at a time; above it 429.",
-    ),
-    Setting(
-        "polls_max", Number(1, 100_000), "N", "Reads that wait for records at a time; above it 429."
-    ),
-    Setting("connections_max", Number(1, 100_000), "N", "Open HTTP connections; above it 429."),
-    Setting(
-        "kafka_partitions",
-        Number(1, PARTITIONS_MAX),
-        "N",
-        "Partitions of a topic whose Kafka client does not say how many; the leader's counts.",
-    ),
-    Setting("append_period", duration(5, 10_000), "TIME", "Heartbeat of an idle leader."),
-    Setting(
-        "election_timeout_min",
-        duration(20, 60_000),
-        "TIME",
-        "Shortest silence before an election; over 3 × `append_period`.",
-    ),
-    Setting(
-        "election_timeout_max", duration(21, 60_000), "TIME", "Longest silence before an election."
-    ),
-    Setting(
-        "check_quorum",
-        duration(10, 60_000),
-        "TIME",
-        "A leader that hears from no majority so long steps down.",
-    ),
-    Setting(
-        "cache_bytes",
-        size(MiB, 1024 * 1024 * MiB),
-        "SIZE",
-        "Memory for batches that readers may want, of all streams: the newest, and those that"
-        " were read last.",
-    ),
-    Setting("wal_segment_bytes", size(MiB, 1024 * MiB), "SIZE", "Size of a write-ahead log file."),
-    Setting(
-        "wal_retain_bytes",
-        size(0, 1024 * 1024 * MiB),
-        "SIZE",
-        "Log kept behind the checkpoint for nodes that were away; who needs more gets a snapshot.",
-    ),
-    Setting(
-        "catchup_bytes_per_s",
-        size(MiB // 16, 1024 * 1024 * MiB),
-        "SIZE",
-        "How fast this node fetches a snapshot, per second: the leader has other work.",
-    ),
-    Setting(
-        "disk_reserve",
-        size(MiB, 1024 * 1024 * MiB),
-        "SIZE",
-        "Room kept free on the disk: below it appends are refused with 507, reads and deletes"
-        " go on.",
-    ),
-    Setting(
-        "checkpoint_bytes",
-        size(MiB, 1024 * MiB),
-        "SIZE",
-        "Applied bytes between checkpoints: bounds the replay after a crash.",
-    ),
-    Setting("checkpoint_period", duration(1_000, 3_600_000), "TIME", "Time between checkpoints."),
-    Setting(
-        "clock_offset_max",
-        duration(100, 3_600_000),
-        "TIME",
-        "A leader whose clock differs by more from the majority's stamps by theirs, and"
-        " removes nothing by age.",
-    ),
-    Setting(
-        "retention_period",
-        duration(100, 3_600_000),
-        "TIME",
-        "How often the leader looks for records that need not be kept any longer.",
-    ),
-    Setting(
-        "scrub_bytes_per_s",
-        size(0, 1024 * MiB),
-        "SIZE",
-        "Pace at which a node reads all its segments in the background, to find damage; 0: never.",
-    ),
-    Setting(
-        "scrub_pause",
-        duration(1_000, 366 * 86_400_000),
-        "TIME",
-        "Time between two such rounds; the first begins soon after the start.",
-    ),
-    Setting(
-        "compaction_period",
-        duration(100, 3_600_000),
-        "TIME",
-        "How often the leader looks for streams that are to be compacted.",
-    ),
-    Setting(
-        "compaction_bytes_per_s",
-        size(MiB // 16, 1024 * MiB),
-        "SIZE",
-        "Pace at which a node reads segments to compact them.",
-    ),
-)
-SETTINGS: Final[Mapping[str, Setting]] = {row.name: row for row in _ROWS}
-"""By name; the names are NodeConfig's fields."""
+SETTINGS: Final[Mapping[str, Setting]] = {
+    each.name: Setting(each.name, each.default, **each.metadata) for each in fields(NodeConfig)
+}
+"""The fields of `NodeConfig` by name."""

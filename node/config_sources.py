@@ -110,8 +110,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
 
 def default_text(setting: Setting) -> str | None:
     """Return a default as people write it, None if there is none."""
-    field = next(field for field in dataclasses.fields(NodeConfig) if field.name == setting.name)
-    default = field.default
+    default = setting.default
     if default in (dataclasses.MISSING, None, frozenset()):
         return None
     if isinstance(default, bool):

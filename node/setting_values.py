@@ -120,6 +120,7 @@ class Number:
     parse: Callable[[str], int] = parse_count
     show: Callable[[int], str] = str
     """Write a number as `parse` reads it."""
+    metavar: str = "N"
 
     def __call__(self, value: object) -> int:
         if isinstance(value, bool) or not isinstance(value, int | str):
@@ -132,8 +133,8 @@ class Number:
 
 
 def size(low: int, high: int) -> Number:
-    return Number(low, high, parse_size, size_text)
+    return Number(low, high, parse_size, size_text, "SIZE")
 
 
 def duration(low: int, high: int) -> Number:
-    return Number(low, high, parse_duration_ms, duration_text)
+    return Number(low, high, parse_duration_ms, duration_text, "TIME")

@@ -9,7 +9,9 @@ from click.testing import CliRunner
 from cute_logger.node.cli.node_command import node
 from cute_logger.node.config import SETTINGS, ConfigError, NodeConfig
 from cute_logger.node.config_sources import changed_texts, load_config
+from cute_logger.node.replica_settings import replica_config
 from cute_logger.node.stream_settings import complete_stream_config
+from cute_logger.replication.config import Limits, Timing
 
 FLAGS = {"id": "n1", "data": "/tmp/n1", "cluster": "n1=127.0.0.1:9101"}
 
@@ -26,6 +28,17 @@ def file(folder: Path, text: str) -> str:
 
 def test_the_table_has_exactly_the_fields_of_the_config() -> None:
     assert sorted(SETTINGS) == sorted(field.name for field in dataclasses.fields(NodeConfig))
+
+
+def test_the_replica_gets_its_settings_and_has_the_same_defaults() -> None:
+    default = replica_config(load())
+    assert (default.timing, default.limits) == (Timing(), Limits())
+
+    named = {row.replica for row in SETTINGS.values()} - {None}
+    assert named <= {field.name for part in (Timing, Limits) for field in dataclasses.fields(part)}
+
+    changed = replica_config(load(append_period="50ms", disk_reserve="1GiB"))
+    assert (changed.timing.append_period_s, changed.limits.disk_reserve_bytes) == (0.05, 1 << 30)
 
 
 def test_three_settings_are_enough() -> None:
