@@ -26,18 +26,7 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
 
 
 def receipt_frame(context: Context, request_id: int, receipt: Receipt) -> bytes:
-    body = frames.ReceiptBody(
-        receipt.stream,
-        receipt.first_offset,
-        receipt.last_offset,
-        receipt.count,
-        receipt.timestamp,
-        receipt.term,
-        receipt.index,
-        receipt.duplicate,
-        receipt.id,
-    )
-    answer = frames.ReceiptAnswer(body, *_seen(context), _partitions(context, receipt.stream))
+    answer = frames.ReceiptAnswer(receipt, *_seen(context), _partitions(context, receipt.stream))
     return frames.frame(frames.RECEIPT, request_id, answer)
 
 

@@ -47,6 +47,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from ...common.units import MiB
+from ...replication.types import Receipt
 from ...storage.filesystem import Buffer
 from ..requests.queries import INTEGER_MAX, Count, Timeout
 
@@ -135,25 +136,10 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
     """How many the stream has; the page is of this one alone."""
 
 
-class ReceiptBody(msgspec.Struct, frozen=True):
-    """Members as in the answer to an HTTP append."""
-
-    stream: str
-    first_offset: int
-    last_offset: int
-    count: int
-    timestamp: int
-    term: int
-    index: int
-    duplicate: bool
-    id: str | None
-    durability: str = "quorum"
-
-
 class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
     """The members beside the receipt say what an HTTP answer's `Cute-…` headers say."""
 
-    receipt: ReceiptBody
+    receipt: Receipt
     node: str
     leader: str | None
     term: int

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from itertools import pairwise
 from typing import Annotated, Final, TypeAlias
 
@@ -17,7 +18,7 @@ from ....replication.types import GroupInfo, OffsetCommit
 from ...requests.admission.access import Caller
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LeaseQuery, LevelQuery, StreamQuery, WriteQuery
-from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ..answers import answer, encoded
 from ..request import Request, reach_level
 
@@ -142,11 +143,8 @@ async def get_offset(request: Request, query: StreamQuery) -> web.Response:
     await reach_level(request, query)
     context = request.context
     await with_stream(context, stream, query.stream_id)
-    try:
-        position = context.live_replica().groups.position(group, stream)
-    except UnknownGroup:
-        await before_refusing(context)
-        position = context.live_replica().groups.position(group, stream)
+    find = partial(context.live_replica().groups.position, group, stream)
+    position = await find_or_catch_up(context, find, UnknownGroup)
     return answer(request, position)
 
 
@@ -155,11 +153,8 @@ async def get_group(request: Request, query: LevelQuery) -> web.Response:
     group = request.names["group"]
     await reach_level(request, query)
     context = request.context
-    try:
-        info = context.live_replica().groups.info(group)
-    except UnknownGroup:
-        await before_refusing(context)
-        info = context.live_replica().groups.info(group)
+    find = partial(context.live_replica().groups.info, group)
+    info = await find_or_catch_up(context, find, UnknownGroup)
     seen = _seen_by(request.caller, info)
     if seen is None:
         raise unknown_group(group)

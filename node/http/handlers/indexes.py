@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated, Literal
 
 import msgspec
@@ -13,7 +14,7 @@ from ....replication.state.index_definitions import IndexInfo
 from ....storage.indexes.values import source_of
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
-from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ..answers import answer
 from ..request import Request, reach_level
 
@@ -77,11 +78,8 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
     await reach_level(request, query)
     context = request.context
     await with_stream(context, stream)
-    try:
-        info = context.live_replica().indexes.info(stream, name)
-    except UnknownIndex:
-        await before_refusing(context)
-        info = context.live_replica().indexes.info(stream, name)
+    find = partial(context.live_replica().indexes.info, stream, name)
+    info = await find_or_catch_up(context, find, UnknownIndex)
     return answer(request, info)
 
 

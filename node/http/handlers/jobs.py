@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import nullcontext
+from functools import partial
 from typing import Annotated, Final, Generic, TypeAlias
 
 import msgspec
@@ -17,7 +18,7 @@ from ....storage.batches.record import StoredRecord
 from ...requests.names import checked_name
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery
-from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, send_again
 from ..answers import answer, deliver
@@ -224,10 +225,7 @@ async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     context = request.context
     await with_stream(context, stream, query.stream_id)
     jobs = context.live_replica().jobs
-    try:
-        found = jobs.open(group, stream, query.offset, query.limit + 1)
-    except UnknownGroup:
-        await before_refusing(context)
-        found = jobs.open(group, stream, query.offset, query.limit + 1)
+    find = partial(jobs.open, group, stream, query.offset, query.limit + 1)
+    found = await find_or_catch_up(context, find, UnknownGroup)
     next_offset = found[query.limit].offset if len(found) > query.limit else None
     return answer(request, OpenJobs(found[: query.limit], next_offset))

@@ -32,9 +32,7 @@ INVALID_SESSION_TIMEOUT: Final = 26
 REBALANCE_IN_PROGRESS: Final = 27
 TOPIC_AUTHORIZATION_FAILED: Final = 29
 GROUP_AUTHORIZATION_FAILED: Final = 30
-CLUSTER_AUTHORIZATION_FAILED: Final = 31
 UNSUPPORTED_SASL_MECHANISM: Final = 33
-ILLEGAL_SASL_STATE: Final = 34
 UNSUPPORTED_VERSION: Final = 35
 TOPIC_EXISTS: Final = 36
 INVALID_PARTITIONS: Final = 37
@@ -64,7 +62,7 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "forbidden": TOPIC_AUTHORIZATION_FAILED,
     "idempotency_conflict": OUT_OF_ORDER_SEQUENCE,
     "invalid_request": INVALID_REQUEST,
-    "lease_lost": 25,
+    "lease_lost": UNKNOWN_MEMBER_ID,
     "limit_reached": POLICY_VIOLATION,
     "no_leader": NOT_LEADER,
     "not_caught_up": NOT_LEADER,

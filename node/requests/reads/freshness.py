@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 from msgspec import UnsetType
 
@@ -20,6 +21,8 @@ from ..admission.access import Caller
 from ..admission.context import Context
 from ..problems import Problem
 from ..queries import LevelQuery
+
+T = TypeVar("T")
 
 LEVEL_TIMEOUT_S: Final = 5.0
 """Longest wait for an index, or for the leader's word, before a read is refused."""
@@ -97,6 +100,15 @@ async def with_stream(context: Context, name: str, stream_id: str | None = None)
     except (UnknownStream, StreamReplaced):
         await before_refusing(context)
     return replica.reads.stream(name, stream_id)
+
+
+async def find_or_catch_up(context: Context, find: Callable[[], T], missing: type[Exception]) -> T:
+    """Return what `find` returns; if it raises `missing`, catch up and call it once more."""
+    try:
+        return find()
+    except missing:
+        await before_refusing(context)
+    return find()
 
 
 async def before_refusing(context: Context) -> None:
