@@ -92,7 +92,7 @@ chaos: $(STAMP)  ## every kind of fault on real processes, networks and disks, f
 	$(TRIAL).chaos
 
 mutations: $(STAMP)  ## every deliberate bug, and how soon the simulator notices it; takes some minutes
-	PYTHONPATH=tests $(BIN)/python -m support.mutations.table > replication/sim/MUTATIONS.md
+	PYTHONPATH=tests $(BIN)/python -m support.mutations.table
 
 contract: $(STAMP)  ## requests made from docs/openapi.json, right and wrong ones, to a real cluster; EXAMPLES (300) of each operation
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[contract]'

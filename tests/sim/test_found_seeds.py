@@ -1,5 +1,5 @@
 """Seeds that found a bug. A later change may turn a seed into another run, as it has the first ones
-(see MUTATIONS.md for what notices their bugs now): its bug has a test of its own as well, named
+(`make mutations` says what notices their bugs): its bug has a test of its own as well, named
 here.
 """
 

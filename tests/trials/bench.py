@@ -5,7 +5,7 @@
 Produce, read and tail as `cute bench` does; failover of every kind, start, idle processors, memory,
 CPU time per record; beside it what the machine's disk, memory and loopback can do at best. Some 18
 minutes, with `--quick` two: enough to see that all of it works, too little for figures to quote.
-Writes `bench-YYYY-MM-DD.md` with tables of medians, the figures as JSON, and plots as SVG.
+Writes `build/trials/bench.md` with tables of medians, the figures as JSON, and plots as SVG.
 """
 
 from __future__ import annotations

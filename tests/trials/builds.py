@@ -5,7 +5,7 @@
 
 Each build has three nodes, up all the time, and clients of its own. Each load goes to one after the
 other, in another order each time, and ratios are taken within a round: whatever else the machine
-does meets both. A round takes a minute. Writes `builds-YYYY-MM-DD.md` and the figures as JSON.
+does meets both. A round takes a minute. Writes `build/trials/builds.md` and the figures as JSON.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
 Needs root on Linux: every node has its own network namespace and its own ext4 on a loop device, and
 strace makes disk calls fail. Kinds of fault, load and checks are those of `tests/faults`. Prints a
-table and writes it to `chaos-YYYY-MM-DD.md` in the folder of results; exits 1 if a record was lost,
+table and writes it to `build/trials/chaos.md`; exits 1 if a record was lost,
 moved or doubled, or a node did not do its duty.
 """
 
@@ -194,7 +194,7 @@ def main() -> int:
     text = report(tallies, arguments.rounds, time.monotonic() - started)
     print(text)
     arguments.results.mkdir(parents=True, exist_ok=True)
-    (arguments.results / f"chaos-{datetime.date.today()}.md").write_text(text)
+    (arguments.results / "chaos.md").write_text(text)
     return 1 if any(tally.counts or tally.failures for tally in tallies) else 0
 
 

@@ -5,7 +5,7 @@
 Python calls, system calls, wake-ups of threads and messages between nodes move less with the
 machine and the day than times do; other work there still adds to them. Of three nodes, 1 KB at a
 time, once plain and once with TLS and a token. Needs strace; three minutes. Writes
-`counts-YYYY-MM-DD.md`.
+`build/trials/counts.md`.
 """
 
 from __future__ import annotations

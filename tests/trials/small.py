@@ -6,7 +6,7 @@ What one append takes differs by less than what a shared machine's speed changes
 So all clusters are up, idle but for the one that the load goes to, for a second or so, in another
 order each time: whatever else happens there meets all of them, and ratios are taken within a round.
 Once on the file system of the folder, and for root once more on an ext4 as distributions make it,
-which has a journal. Some nine minutes. Writes `small-YYYY-MM-DD.md` and the figures as JSON.
+which has a journal. Some nine minutes. Writes `build/trials/small.md` and the figures as JSON.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@
 
 Both are up all the time, and the load goes to one after the other for a second or two, in another
 order each time: whatever else the machine does meets both. Ratios are taken within a round. Some
-three minutes. Writes `tls-YYYY-MM-DD.md` and the figures as JSON.
+three minutes. Writes `build/trials/tls.md` and the figures as JSON.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Plays every deliberate bug and prints the table of MUTATIONS.md: `make mutations`."""
+"""Plays every deliberate bug and prints how it was noticed: `make mutations`."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ Each was put into the product's code, and noticed. Those of the first table were
 clusters: the mode's seeds were played from 0 on until one broke a promise. What chance finds too
 rarely has a test of its own, in the second table: a rule that holds, and does not with the bug.
 Continuous integration repeats both (`tests/sim/test_mutations.py`, `test_rules.py`,
-`test_snapshot_rules.py`) but for those that take many seeds; `make mutations` writes this file.
+`test_snapshot_rules.py`) but for those that take many seeds.
 """
 
 

@@ -4,7 +4,7 @@
 
 More streams, more kept, more readers, more nodes, more producers: each on a new cluster on
 loopback, one figure after the other. Some seven minutes, with `--quick` two and fewer points.
-Writes `growth-YYYY-MM-DD.md` with a table and the reason of each bend, figures as JSON, and plots.
+Writes `build/trials/growth.md` with the reason of each bend, figures as JSON, and plots.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Three nodes each on loopback, one system at a time, in turn, again in every roun
 within a round. Every append is fsynced on a majority before it is acknowledged. Clients are the
 ordinary Python ones, and for NATS and etcd also those in Go, which get more out of the servers:
 ratios are to the better of the two. What is not installed is left out, with the reason. Some 55
-minutes, with `--quick` eight. Writes `peers-YYYY-MM-DD.md`, the figures as JSON, and plots as SVG.
+minutes, with `--quick` eight. Writes `build/trials/peers.md`, figures as JSON, and plots.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ Three nodes under the loads of `cute bench`. The kernel counts each thread's CPU
 loop's thread in and out of system calls; the part out of them is split up by py-spy, which looks at
 who holds the interpreter 200 times a second, from outside. A layer is the innermost frame that
 belongs to one: the standard library and C count for who called them. Writes
-`profile-YYYY-MM-DD.md`.
+`build/trials/profile.md`.
 """
 
 from __future__ import annotations

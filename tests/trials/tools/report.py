@@ -1,9 +1,8 @@
-"""Figures of several rounds as Markdown, and files with the date in their names."""
+"""Figures of several rounds as Markdown, and the files of a report."""
 
 from __future__ import annotations
 
 import argparse
-import datetime
 import json
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
@@ -12,7 +11,7 @@ from pathlib import Path
 from trials.tools.svg import number
 
 BUILD = Path(__file__).resolve().parents[3] / "build"
-RESULTS = Path(__file__).resolve().parents[1] / "results"
+RESULTS = BUILD / "trials"
 
 
 def add_folders(parser: argparse.ArgumentParser) -> None:
@@ -58,13 +57,12 @@ def machine_table(description: Mapping[str, str], limits: Mapping[str, float]) -
 
 
 def write(folder: Path, name: str, text: str, raw: object, plots: Mapping[str, str]) -> Path:
-    """Write `NAME-DATE.md`, `.json` and one SVG for each plot; return the first."""
+    """Write `NAME.md`, `.json` and one SVG for each plot; return the first."""
     folder.mkdir(parents=True, exist_ok=True)
-    stem = f"{name}-{datetime.date.today()}"
-    shown = "".join(f"\n![{plot}]({stem}-{plot}.svg)\n" for plot in plots)
-    path = folder / f"{stem}.md"
+    shown = "".join(f"\n![{plot}]({name}-{plot}.svg)\n" for plot in plots)
+    path = folder / f"{name}.md"
     path.write_text(text + shown)
-    (folder / f"{stem}.json").write_text(json.dumps(raw, indent=1) + "\n")
+    (folder / f"{name}.json").write_text(json.dumps(raw, indent=1) + "\n")
     for plot, drawing in plots.items():
-        (folder / f"{stem}-{plot}.svg").write_text(drawing)
+        (folder / f"{name}-{plot}.svg").write_text(drawing)
     return path

@@ -22,7 +22,7 @@ def test_ratios_are_taken_pair_by_pair() -> None:
     assert report.ratio([1], [0]) is None
 
 
-def test_results_bear_the_date_and_show_their_plots(tmp_path: Path) -> None:
+def test_a_report_shows_its_plots(tmp_path: Path) -> None:
     path = report.write(tmp_path, "bench", "# text\n", {"raw": 1}, {"plot": "<svg/>"})
     names = sorted(each.name for each in tmp_path.iterdir())
     assert names == [f"{path.stem}-plot.svg", f"{path.stem}.json", f"{path.stem}.md"]
