@@ -132,7 +132,7 @@ class Process:
 async def test_who_crashes_its_worker_is_a_dead_letter_and_nobody_else(
     attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker_module, "INITIAL_DELAY_S", 0.001)
+    monkeypatch.setattr(worker_module, "GATHER_S", 0.001)
     for seed in range(25):
         rng = Random(seed)
         cluster = Cluster(rng, attempts)
