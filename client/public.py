@@ -64,9 +64,8 @@ from .loop_thread import SyncIterator
 from .producer.producer import BatchingProducer
 from .record import Record
 from .sync_client import Client
-from .sync_consumer import SyncConsumer
+from .sync_loops import SyncConsumer, SyncWorker
 from .sync_producer import SyncProducer
-from .sync_worker import SyncWorker
 from .work.job import Job
 from .work.worker import Worker
 

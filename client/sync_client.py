@@ -23,9 +23,8 @@ from .loop_thread import LoopThread, SyncIterator, each_page, each_record
 from .producer.producer import BatchingProducer
 from .record import Record
 from .signatures import takes_as
-from .sync_consumer import SyncConsumer
+from .sync_loops import SyncConsumer, SyncWorker
 from .sync_producer import SyncProducer
-from .sync_worker import SyncWorker
 
 P = ParamSpec("P")
 T = TypeVar("T")
