@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
-from ..protocol.wire import MalformedAnswer
+from msgspec import NODEFAULT
+
+from .decoding import Decoder, field_of, list_of, typed
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,70 +91,12 @@ class ClusterInfo:
             object.__setattr__(self, "feature_level", None)
 
 
-def leader_from(shape: Any) -> str:
-    leader: str = members_of(shape)["leader"]
-    return leader
-
-
-def cluster_from(shape: Any) -> ClusterInfo:
-    members = members_of(shape)
-    return ClusterInfo(
-        cluster_id=members.get("cluster_id"),
-        node=members["node"],
-        leader=members.get("leader"),
-        term=members["term"],
-        commit_index=members["commit_index"],
-        applied_index=members["applied_index"],
-        feature_level=members.get("feature_level"),
-        nodes=[node_from(node) for node in members["nodes"]],
-        waits_for=members.get("waits_for", {}),
-        newest_backup_at=members.get("newest_backup_at"),
-        oldest_record_at=members.get("oldest_record_at"),
-        limits=[limit_from(limit) for limit in members.get("limits", ())],
-    )
-
-
-def limit_from(shape: Any) -> LimitInfo:
-    members = members_of(shape)
-    return LimitInfo(
-        members["name"], members["used"], members["limit"], members["owner"], members["detail"]
-    )
-
-
-def node_from(shape: Any) -> NodeInfo:
-    members = members_of(shape)
-    return NodeInfo(
-        id=members["id"],
-        http=members.get("http"),
-        raft=members.get("raft"),
-        role=members["role"],
-        state=members["state"],
-        match_index=members.get("match_index"),
-        connected=members["connected"],
-        last_seen_ms=members.get("last_seen_ms"),
-        clock_offset_ms=members.get("clock_offset_ms"),
-        version=members.get("version"),
-        drained=members.get("drained", False),
-        uptime_ms=members.get("uptime_ms"),
-        disk_free_bytes=members.get("disk_free_bytes"),
-        disk_bytes=members.get("disk_bytes"),
-        fsync_p99_ms=members.get("fsync_p99_ms"),
-        round_trip_ms=members.get("round_trip_ms"),
-        disk_is_short=members.get("disk_is_short"),
-        disk_full_in_ms=members.get("disk_full_in_ms"),
-        damaged_places=members.get("damaged_places"),
-        file_limit=members.get("file_limit"),
-        settings=members.get("settings"),
-    )
-
-
-class _Members(dict[str, Any]):
-    def __missing__(self, name: str) -> Any:
-        raise MalformedAnswer(f"the answer lacks {name}")
-
-
-def members_of(shape: Any) -> _Members:
-    """Return the members of an answer; asking for one it lacks raises MalformedAnswer."""
-    if not isinstance(shape, dict):
-        raise MalformedAnswer(f"an object is wanted, not {type(shape).__name__}")
-    return _Members(shape)
+node_from = Decoder(
+    NodeInfo, defaults=dict.fromkeys(("http", "raft", "match_index", "last_seen_ms"))
+)
+cluster_from = Decoder(
+    ClusterInfo,
+    defaults={"cluster_id": None, "leader": None, "nodes": NODEFAULT},
+    parts={"nodes": list_of(node_from)},
+)
+leader_from = field_of("leader", typed(str))

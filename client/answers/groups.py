@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from ..record import Record
-from .cluster import members_of
 from .conditions import Condition
+from .decoding import Decoder, field_of, list_of
 from .streams import Receipt, receipt_from
 
 
@@ -134,73 +133,13 @@ class TxReceipt:
     """True if it had been done before and these are the first receipts again."""
 
 
-def lease_from(shape: Any) -> Lease:
-    """Raises MalformedAnswer, as all functions here do."""
-    members = members_of(shape)
-    return Lease(
-        group=members["group"],
-        stream=members["stream"],
-        member=members["member"],
-        number=members["lease"],
-        expires_in_ms=members["expires_in_ms"],
-        offset=members.get("offset"),
-        index=members["index"],
-        stream_id=members.get("id"),
-    )
-
-
-def commit_receipt_from(shape: Any) -> CommitReceipt:
-    members = members_of(shape)
-    return CommitReceipt(
-        group=members["group"],
-        stream=members["stream"],
-        offset=members["offset"],
-        high_watermark=members["high_watermark"],
-        lag=members["lag"],
-        index=members["index"],
-    )
-
-
-def position_from(shape: Any) -> GroupPosition:
-    members = members_of(shape)
-    lease, jobs = members.get("lease"), members.get("jobs")
-    return GroupPosition(
-        stream=members["stream"],
-        offset=members["offset"],
-        committed_at=members.get("committed_at"),
-        log_start_offset=members["log_start_offset"],
-        high_watermark=members["high_watermark"],
-        lag=members["lag"],
-        lease=None if lease is None else _lease_info_from(lease),
-        stream_id=members.get("id"),
-        jobs=None if jobs is None else _job_counts_from(jobs),
-    )
-
-
-def _job_counts_from(shape: Any) -> JobCounts:
-    members = members_of(shape)
-    return JobCounts(members["free"], members["taken"], members["delayed"], members["blocked"])
-
-
-def _lease_info_from(shape: Any) -> LeaseInfo:
-    members = members_of(shape)
-    return LeaseInfo(member=members["member"], expires_in_ms=members["expires_in_ms"])
-
-
-def group_from(shape: Any) -> GroupInfo:
-    members = members_of(shape)
-    return GroupInfo(members["name"], [position_from(each) for each in members["streams"]])
-
-
-def groups_from(shape: Any) -> list[GroupInfo]:
-    return [group_from(group) for group in members_of(shape)["groups"]]
-
-
-def tx_receipt_from(shape: Any) -> TxReceipt:
-    members = members_of(shape)
-    return TxReceipt(
-        appends=[receipt_from(each) for each in members["appends"]],
-        commits=[commit_receipt_from(each) for each in members["commits"]],
-        index=members["index"],
-        duplicate=members["duplicate"],
-    )
+lease_from = Decoder(
+    Lease, renamed={"number": "lease", "stream_id": "id"}, defaults={"offset": None}
+)
+commit_receipt_from = Decoder(CommitReceipt)
+position_from = Decoder(
+    GroupPosition, renamed={"stream_id": "id"}, defaults={"committed_at": None, "lease": None}
+)
+group_from = Decoder(GroupInfo, parts={"streams": list_of(position_from)})
+groups_from = field_of("groups", list_of(group_from))
+tx_receipt_from = Decoder(TxReceipt, parts={"appends": list_of(receipt_from)})

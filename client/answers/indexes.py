@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
 from ..protocol.wire import record_from
 from ..record import Record
-from .cluster import members_of
+from .decoding import Decoder, field_of, list_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,28 +37,6 @@ class SearchPage:
     index: int
 
 
-def index_from(shape: Any) -> IndexInfo:
-    """Raises MalformedAnswer, as all functions here do."""
-    members = members_of(shape)
-    return IndexInfo(
-        name=members["name"],
-        kind=members["kind"],
-        on=members["on"],
-        state=members["state"],
-        coverage=members["coverage"],
-    )
-
-
-def indexes_from(shape: Any) -> list[IndexInfo]:
-    return [index_from(index) for index in members_of(shape)["indexes"]]
-
-
-def search_page_from(shape: Any) -> SearchPage:
-    members = members_of(shape)
-    return SearchPage(
-        records=[record_from(record) for record in members["records"]],
-        cursor=members["cursor"],
-        coverage=members["coverage"],
-        high_watermark=members["high_watermark"],
-        index=members["index"],
-    )
+index_from = Decoder(IndexInfo)
+indexes_from = field_of("indexes", list_of(index_from))
+search_page_from = Decoder(SearchPage, parts={"records": list_of(record_from)})

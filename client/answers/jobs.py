@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
 
-from .cluster import members_of
+from .decoding import Decoder, field_of, list_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,16 +25,4 @@ class JobInfo:
     """
 
 
-def jobs_from(shape: Any) -> list[JobInfo]:
-    """Raises MalformedAnswer."""
-    return [
-        JobInfo(
-            offset=job["offset"],
-            state=job["state"],
-            attempts=job["attempts"],
-            member=job["member"],
-            free_in_ms=job["free_in_ms"],
-            taken_at=job.get("taken_at"),
-        )
-        for job in map(members_of, members_of(shape)["jobs"])
-    ]
+jobs_from = field_of("jobs", list_of(Decoder(JobInfo)))

@@ -15,7 +15,7 @@ from ..protocol.wire import (
     record_from,
 )
 from ..record import Record
-from .cluster import members_of
+from .decoding import Decoder, field_of, list_of, typed
 
 READ_BYTES = 1024 * 1024
 """What a node looks at for one answer if not told otherwise."""
@@ -79,21 +79,20 @@ class StreamInfo:
     """Names of its partitions, each a stream, its own first; empty if it is the only one."""
 
 
-def receipt_from(shape: Any) -> Receipt:
-    """Raises MalformedAnswer, as all functions here do."""
-    members = members_of(shape)
-    return Receipt(
-        stream=members["stream"],
-        first_offset=members["first_offset"],
-        last_offset=members["last_offset"],
-        count=members["count"],
-        timestamp=members["timestamp"],
-        term=members["term"],
-        index=members["index"],
-        duplicate=members["duplicate"],
-        durability=members.get("durability", "quorum"),
-        stream_id=members.get("id"),
-    )
+receipt_from = Decoder(Receipt, renamed={"stream_id": "id"}, defaults={"durability": "quorum"})
+stream_info_from = Decoder(
+    StreamInfo,
+    defaults={"last_timestamp": None},
+    parts={"config": typed(dict)},  # values unchecked: a newer node's settings may be of any type
+)
+streams_from = field_of("streams", list_of(stream_info_from))
+log_start_from = field_of("log_start_offset", typed(int))
+_page_from = Decoder(Page, renamed={"stream_id": "id"}, parts={"records": list_of(record_from)})
+
+
+def producer_from(shape: Any) -> tuple[int, int]:
+    """Return a producer's id and epoch. Raises MalformedAnswer."""
+    return field_of("id", typed(int))(shape), field_of("epoch", typed(int))(shape)
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,19 +115,7 @@ def page_from(
     """Return a page; of batches with more than `limit` records, or `bytes_max`, only so much."""
     if isinstance(shape, StoredBatches):
         return _page_from_batches(shape, stream, limit, bytes_max)
-    members = members_of(shape)
-    return Page(
-        stream=members["stream"],
-        records=[record_from(record) for record in members["records"]],
-        next_offset=members["next_offset"],
-        log_start_offset=members["log_start_offset"],
-        high_watermark=members["high_watermark"],
-        index=members["index"],
-        term=members["term"],
-        lag_ms=members["lag_ms"],
-        why=members.get("why"),
-        stream_id=members.get("id"),
-    )
+    return _page_from(shape)
 
 
 def _page_from_batches(
@@ -153,33 +140,3 @@ def _page_from_batches(
         why=answer.headers.get("Cute-Why"),
         stream_id=answer.headers.get(STREAM_ID_HEADER),
     )
-
-
-def stream_info_from(shape: Any) -> StreamInfo:
-    members = members_of(shape)
-    return StreamInfo(
-        name=members["name"],
-        config=members["config"],
-        log_start_offset=members["log_start_offset"],
-        high_watermark=members["high_watermark"],
-        bytes=members["bytes"],
-        segments=members["segments"],
-        last_timestamp=members.get("last_timestamp"),
-        id=members.get("id"),
-        partitions=members.get("partitions", ()),
-    )
-
-
-def streams_from(shape: Any) -> list[StreamInfo]:
-    return [stream_info_from(stream) for stream in members_of(shape)["streams"]]
-
-
-def log_start_from(shape: Any) -> int:
-    offset: int = members_of(shape)["log_start_offset"]
-    return offset
-
-
-def producer_from(shape: Any) -> tuple[int, int]:
-    """Return a producer's id and epoch."""
-    members = members_of(shape)
-    return members["id"], members["epoch"]

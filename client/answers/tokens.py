@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from .cluster import members_of
+from .decoding import Decoder, field_of, list_of, typed
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,24 +23,14 @@ class TokenInfo:
     requests_per_s: int | None
 
 
-def tokens_from(shape: Any) -> list[TokenInfo]:
-    """Raises MalformedAnswer, as all functions here do."""
-    return [_token_from(token) for token in members_of(shape)["tokens"]]
+_flat_token_from = Decoder(TokenInfo, defaults={"bytes_per_s": None, "requests_per_s": None})
+_quota_from = field_of("quota", typed(dict))
 
 
 def _token_from(shape: Any) -> TokenInfo:
-    members = members_of(shape)
-    quota = members_of(members["quota"])
-    return TokenInfo(
-        name=members["name"],
-        role=members["role"],
-        streams=members["streams"],
-        groups=members["groups"],
-        expires_at=members["expires_at"],
-        bytes_per_s=quota.get("bytes_per_s"),
-        requests_per_s=quota.get("requests_per_s"),
-    )
+    """Return a token with the fields of its `quota` as its own."""
+    return _flat_token_from(_quota_from(shape) | shape)
 
 
-def secret_from(shape: Any) -> str:
-    return str(members_of(shape)["token"])
+tokens_from = field_of("tokens", list_of(_token_from))
+secret_from = field_of("token", typed(str))

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from time import monotonic
 from typing import Any
 
 import msgpack  # type: ignore[import-untyped]  # it ships no types
+import msgspec
 
-from ..answers.cluster import members_of
+from ..answers.decoding import checked
 from ..errors import ClientUnusable
 from ..protocol import wire
 from ..record import Record
@@ -43,6 +44,18 @@ class Taken:
     """Records that other workers got, as this one had them too long."""
     suspects: list[int]
     """Those of the jobs with which a worker fell silent: to be said `begun` before they are."""
+
+
+class _LeasedJob(msgspec.Struct):
+    attempt: int
+    record: Any
+
+
+class _Answer(msgspec.Struct):
+    lease: int | None
+    jobs: list[_LeasedJob]
+    lost: list[int]
+    suspects: list[int] | None = None
 
 
 class Exchange:
@@ -91,16 +104,10 @@ class Exchange:
         return await self._caller.call(call, Attempts(deadline), self._taken_from)
 
     def _taken_from(self, shape: Any) -> Taken:
-        members = members_of(shape)
-        jobs: Sequence[Any] = members["jobs"]
-        suspects = members.get("suspects")
-        self.knows_ahead = suspects is not None
-        return Taken(
-            members["lease"] or 0,
-            [(job["attempt"], wire.record_from(job["record"])) for job in jobs],
-            members["lost"],
-            suspects or [],
-        )
+        answer = checked(_Answer, shape)
+        self.knows_ahead = answer.suspects is not None
+        jobs = [(job.attempt, wire.record_from(job.record)) for job in answer.jobs]
+        return Taken(answer.lease or 0, jobs, answer.lost, answer.suspects or [])
 
     async def pause(self, seconds: float) -> None:
         """Wait. Raises ClientUnusable as soon as the client is closed."""

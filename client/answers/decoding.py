@@ -1,0 +1,96 @@
+"""Decoders that check an answer with msgspec and return it as one of the client's dataclasses.
+
+A decoder takes a parsed JSON or msgpack body and raises MalformedAnswer if a field is missing or of
+the wrong type. It ignores unknown fields, which a newer node may send. A field with a default may
+be missing, as in the answers of an older node.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from functools import cached_property, partial
+from typing import Any, Generic, TypeVar, get_type_hints
+
+import msgspec
+
+from ..protocol.wire import MalformedAnswer
+
+T = TypeVar("T")
+
+
+class Decoder(Generic[T]):
+    """The decoder of the dataclass `kind`."""
+
+    def __init__(
+        self,
+        kind: type[T],
+        *,
+        renamed: Mapping[str, str] = {},
+        defaults: Mapping[str, object] = {},
+        parts: Mapping[str, Callable[[Any], object]] = {},
+    ) -> None:
+        """Each option is keyed by fields of `kind`: `renamed` gives a field's name in the answer,
+        `defaults` its value if it is missing, and `parts` a decoder in place of the type check.
+        """
+        self._kind = kind
+        self._renamed = renamed
+        self._defaults = defaults
+        self._parts = parts
+
+    def __call__(self, shape: Any) -> T:
+        answer = checked(self._struct, shape)
+        for name, decode in self._parts.items():
+            setattr(answer, name, decode(getattr(answer, name)))
+        return self._kind(*msgspec.structs.astuple(answer))
+
+    @cached_property  # made at first use, so that importing the client does not pay for it
+    def _struct(self) -> type[msgspec.Struct]:
+        """A struct with the fields of `kind`: msgspec cannot rename the fields of a dataclass."""
+        types = get_type_hints(self._kind) | dict.fromkeys(self._parts, Any)
+        fields = [
+            (each.name, types[each.name], self._defaults.get(each.name, _default_of(each)))
+            for each in dataclasses.fields(self._kind)  # type: ignore[arg-type]  # it is one
+        ]
+        return msgspec.defstruct(self._kind.__name__, fields, kw_only=True, rename=self._renamed)
+
+
+def _default_of(field: dataclasses.Field[Any]) -> object:
+    if field.default_factory is not dataclasses.MISSING:
+        return msgspec.field(default_factory=field.default_factory)
+    return msgspec.NODEFAULT if field.default is dataclasses.MISSING else field.default
+
+
+def checked(kind: type[T], shape: Any) -> T:
+    """Return `shape` as a `kind`, a type that msgspec knows. Raises MalformedAnswer."""
+    try:
+        return msgspec.convert(shape, kind)
+    except (msgspec.ValidationError, UnicodeError) as error:  # JSON can hold half a character
+        raise MalformedAnswer(f"the answer is not understood: {error}") from error
+
+
+def typed(kind: type[T]) -> Callable[[Any], T]:
+    """Return the decoder of a type that msgspec knows."""
+    return partial(checked, kind)
+
+
+def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
+    """Return a decoder of lists whose items `decode` takes."""
+
+    def decode_list(shapes: Any) -> list[T]:
+        if not isinstance(shapes, list):
+            raise MalformedAnswer(f"a list is wanted, not {type(shapes).__name__}")
+        return [*map(decode, shapes)]
+
+    return decode_list
+
+
+def field_of(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
+    """Return a decoder that takes only the field `name` of an answer."""
+
+    def decode_field(shape: Any) -> T:
+        if not isinstance(shape, dict) or name not in shape:
+            raise MalformedAnswer(f"the answer lacks {name}")
+        return decode(shape[name])
+
+    return decode_field

@@ -1,0 +1,217 @@
+"""The client decodes every answer that a node declares, and lacks none of its fields."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, fields, is_dataclass, replace
+from functools import partial
+from typing import Any, NamedTuple
+
+import msgspec
+import pytest
+from msgspec import inspect
+
+from cute_logger import ClusterInfo, Lease, NodeInfo, Receipt
+from cute_logger.client.answers import cluster, groups, indexes, jobs, streams, tokens
+from cute_logger.client.protocol.wire import MalformedAnswer
+from cute_logger.node.http.bodies import Form
+from cute_logger.node.http.routes import ROUTES
+
+_STREAM = "/v1/streams/{stream}"
+_POSITION = "/v1/groups/{group}/streams/{stream}"
+RENAMED = {"id": "stream_id", "lease": "number"}
+"""Names that some of the client's classes have in place of the node's."""
+UNTAKEN_OF_POSITION = {"group", "index", "metadata", "leader_epoch"}
+
+
+class Answer(NamedTuple):
+    route: str
+    decode: Callable[[Any], Any]
+    untaken: set[str]
+    """Fields that the client leaves out on purpose."""
+    listed_in: str | None = None
+    """The field with the list that `decode` returns."""
+
+
+ANSWERS = [
+    Answer("GET /v1/cluster", cluster.cluster_from, set()),
+    Answer("POST /v1/cluster/members", cluster.node_from, set()),
+    Answer(f"POST {_STREAM}/records", streams.receipt_from, set()),
+    Answer(f"GET {_STREAM}/records", partial(streams.page_from, stream="s"), {"partitions"}),
+    Answer(f"GET {_STREAM}", streams.stream_info_from, set()),
+    Answer("GET /v1/streams", streams.streams_from, set(), "streams"),
+    Answer(f"GET {_STREAM}/indexes/{{index}}", indexes.index_from, {"records", "lag"}),
+    Answer(f"GET {_STREAM}/indexes", indexes.indexes_from, {"records", "lag"}, "indexes"),
+    Answer(
+        f"GET {_STREAM}/search",
+        indexes.search_page_from,
+        {"stream", "id", "log_start_offset", "term", "lag_ms", "types", "partitions"},
+    ),
+    Answer(f"POST {_POSITION}/lease", groups.lease_from, {"high_watermark", "term"}),
+    Answer(f"PUT {_POSITION}/offset", groups.commit_receipt_from, {"term"}),
+    Answer(f"GET {_POSITION}/offset", groups.position_from, UNTAKEN_OF_POSITION),
+    Answer("GET /v1/groups/{group}", groups.group_from, UNTAKEN_OF_POSITION),
+    Answer("GET /v1/groups", groups.groups_from, UNTAKEN_OF_POSITION, "groups"),
+    Answer("POST /v1/tx", groups.tx_receipt_from, {"term", "durability"}),
+    Answer(f"GET {_POSITION}/jobs", jobs.jobs_from, set(), "jobs"),
+    Answer("GET /v1/tokens", tokens.tokens_from, set(), "tokens"),
+]
+each_answer = pytest.mark.parametrize("answer", ANSWERS, ids=lambda answer: answer.route)
+
+SAMPLES: dict[type, object] = {
+    inspect.BoolType: True,
+    inspect.IntType: 7,
+    inspect.FloatType: 0.5,
+    inspect.StrType: "text",
+    inspect.BytesType: b"bytes",
+    inspect.NoneType: None,
+    inspect.AnyType: None,
+    inspect.DictType: {},
+}
+
+
+def sample(answer: Answer, *, nulls: bool = False, **unknown: object) -> dict[str, Any]:
+    """Return a body with every field that the node's type has, and `unknown` in each object."""
+
+    def value_of(kind: inspect.Type) -> Any:
+        match kind:
+            case inspect.StructType() | inspect.DataclassType():
+                return {each.encode_name: value_of(each.type) for each in kind.fields} | unknown
+            case inspect.UnionType():
+                return None if nulls and kind.includes_none else value_of(kind.types[0])
+            case inspect.CollectionType():
+                return [value_of(kind.item_type)]
+            case inspect.TupleType():
+                return [*map(value_of, kind.item_types)]
+            case inspect.LiteralType():
+                return kind.values[0]
+            case inspect.Metadata():
+                return value_of(kind.type)
+        return SAMPLES[type(kind)]
+
+    (kind,) = (each.answer for each in ROUTES if f"{each.method} {each.path}" == answer.route)
+    body: dict[str, Any] = value_of(
+        inspect.type_info(kind.msgpack if isinstance(kind, Form) else kind)
+    )
+    return body
+
+
+def lacking(sent: Any, decoded: Any) -> Iterator[str]:
+    """Yield the names of the fields of `sent` whose values `decoded` does not have."""
+    if isinstance(sent, list):
+        for pair in zip(sent, decoded, strict=True):
+            yield from lacking(*pair)
+    elif is_dataclass(decoded):
+        names = {field.name for field in fields(decoded)}
+        flat = {name: each for name, each in sent.items() if name != "quota"}
+        for name, value in (flat | sent.get("quota", {})).items():
+            own = name if name in names else RENAMED.get(name, name)
+            yield from lacking(value, getattr(decoded, own)) if own in names else [name]
+    elif not isinstance(decoded, msgspec.Struct):  # a record, which test_wire.py is about
+        assert decoded == sent
+
+
+@each_answer
+@pytest.mark.parametrize("nulls", [False, True], ids=["values", "nulls"])
+def test_the_client_has_every_field_that_a_node_answers(answer: Answer, *, nulls: bool) -> None:
+    body = sample(answer, nulls=nulls)
+    sent = body if answer.listed_in is None else body[answer.listed_in]
+    missing = set(lacking(sent, answer.decode(body)))
+    assert missing == answer.untaken, (
+        f"add {missing - answer.untaken} to the answer's class in client/answers/, with a default;"
+        " or list it here as untaken"
+    )
+
+
+@each_answer
+def test_fields_of_a_newer_node_are_ignored(answer: Answer) -> None:
+    assert answer.decode(sample(answer, later={"a": [1]})) == answer.decode(sample(answer))
+
+
+def test_a_newer_nodes_stream_settings_may_be_of_any_type() -> None:
+    config = {"retention.ms": 1, "ratio": 0.5, "names": ["a"], "none": None}
+    body = {"name": "s", "log_start_offset": 0, "high_watermark": 0, "bytes": 0, "segments": 0}
+    assert streams.stream_info_from(body | {"config": config}).config == config
+
+
+@each_answer
+@pytest.mark.parametrize("body", [None, [], "text", b"bytes", {}, {"\ud800": 1}], ids=ascii)
+def test_a_body_that_is_no_such_answer_is_malformed(answer: Answer, body: object) -> None:
+    with pytest.raises(MalformedAnswer):
+        answer.decode(body)
+
+
+@each_answer
+def test_a_field_of_another_type_is_malformed(answer: Answer) -> None:
+    body = sample(answer)
+    for name in [answer.listed_in] if answer.listed_in else body.keys() - answer.untaken:
+        with pytest.raises(MalformedAnswer):
+            answer.decode(body | {name: [[]]})
+
+
+FIRST_NODE = {
+    "id": "n1",
+    "http": None,
+    "raft": "h:1",
+    "role": "voter",
+    "state": "leader",
+    "match_index": 7,
+    "connected": True,
+    "last_seen_ms": 0,
+}
+FIRST_CLUSTER = {
+    "cluster_id": "c",
+    "node": "n1",
+    "leader": "n1",
+    "term": 1,
+    "commit_index": 7,
+    "applied_index": 7,
+    "nodes": [FIRST_NODE],
+}
+FIRST_RECEIPT = {
+    "stream": "s",
+    "first_offset": 0,
+    "last_offset": 1,
+    "count": 2,
+    "timestamp": 9,
+    "term": 1,
+    "index": 7,
+    "duplicate": False,
+    "durability": "quorum",
+}
+FIRST_LEASE = {
+    "group": "g",
+    "stream": "s",
+    "member": "m",
+    "lease": 3,
+    "expires_in_ms": 5,
+    "offset": None,
+    "high_watermark": 2,
+    "term": 1,
+    "index": 7,
+}
+
+
+def test_answers_of_the_first_release_get_defaults_for_what_came_later() -> None:
+    node = NodeInfo("n1", None, "h:1", "voter", "leader", 7, True, 0)
+    assert cluster.cluster_from(FIRST_CLUSTER) == ClusterInfo(
+        "c", "n1", "n1", 1, 7, 7, None, [node]
+    )
+    assert streams.receipt_from(FIRST_RECEIPT) == Receipt("s", 0, 1, 2, 9, 1, 7, False, "quorum")
+    assert groups.lease_from(FIRST_LEASE) == Lease("g", "s", "m", 3, 5, None, 7)
+
+
+def test_answers_share_no_default() -> None:
+    first, second = cluster.cluster_from(FIRST_CLUSTER), cluster.cluster_from(FIRST_CLUSTER)
+    assert first.waits_for is not second.waits_for
+
+
+def test_a_cluster_without_its_nodes_is_malformed() -> None:
+    with pytest.raises(MalformedAnswer, match="nodes"):
+        cluster.cluster_from({key: each for key, each in FIRST_CLUSTER.items() if key != "nodes"})
+
+
+def test_answers_are_plain_dataclasses() -> None:
+    receipt, lease = streams.receipt_from(FIRST_RECEIPT), groups.lease_from(FIRST_LEASE)
+    assert asdict(receipt) == FIRST_RECEIPT | {"stream_id": None}
+    assert replace(lease, offset=4).offset == 4

@@ -1,0 +1,52 @@
+"""This client decodes the answers of real nodes of each earlier release."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from cute_logger import Client, TxAppend, TxCommit
+from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.processes import ProcessCluster, Site
+
+
+@pytest.fixture
+def log(build: Path, tmp_path: Path) -> Iterator[Client]:
+    site = Site("127.0.0.1", tmp_path, command_of(build, tmp_path / "build"))
+    cluster = ProcessCluster(tmp_path, 1, sites={"n1": site})
+    cluster.start()
+    try:
+        asyncio.run(cluster.leader())
+        with Client(cluster.urls) as client:
+            yield client
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.parametrize("build", [LEVEL_1, LEVEL_5], ids=["0.1.0", "0.2.0"])
+def test_the_answers_of_a_released_node_are_understood(log: Client, build: Path) -> None:
+    assert [node.id for node in log.cluster().nodes] == ["n1"]
+    assert log.create_stream("s").name == "s"
+    assert log.produce("s", b"a", key="k").first_offset == 0
+    assert [record.value for record in log.read_page("s", limit=1).records] == [b"a"]
+    assert "s" in [stream.name for stream in log.streams()]
+
+    assert log.create_index("s", "keys", "key").on == "key"
+    assert [index.name for index in log.indexes("s")] == ["keys"]
+    assert [record.value for record in log.search("s", "keys", eq="k")] == [b"a"]
+
+    lease = log.lease("g", "s")
+    assert log.commit_offset("g", "s", 0, lease=lease).lag == 1
+    done = log.transact([TxAppend("s", b"b")], [TxCommit("g", "s", 1, lease)])
+    assert (done.appends[0].first_offset, done.commits[0].offset) == (1, 1)
+    assert [each.offset for group in log.groups() for each in group.streams] == [1]
+
+    if build == LEVEL_5:  # 0.1.0 has no jobs and no tokens
+        with log.work("s", group="w") as worker, next(worker) as job:
+            assert job.record.offset in [each.offset for each in log.jobs("s", "w")]
+        assert log.create_token("t", "read", bytes_per_s=1000)
+        assert [(each.bytes_per_s, each.requests_per_s) for each in log.tokens()] == [(1000, None)]
+    assert log.trim("s", 1) == 1
