@@ -223,7 +223,7 @@ class TestHeaderThatMakesNoSense:
         path = segment(folder)
         file = OS_FILES.open(str(path))
         seed = read_header(file, str(path))[1]
-        encoder = WalFrameEncoder(seed, position=0, vouched=0)
+        encoder = WalFrameEncoder(seed, position=0, known_durable=0)
         encoder.add(FrameKind.SEGMENT, 0, 0, payload)
         path.write_bytes(b"".join(encoder.buffers()) + path.read_bytes()[header_size(path) :])
         with pytest.raises(Damaged) as caught:

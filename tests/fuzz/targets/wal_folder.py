@@ -36,7 +36,7 @@ class _History:
     """Numbers of the states at the end of each flush."""
 
     def possible(self) -> list[_State]:
-        """What a folder may hold whose last flush was torn: the others are vouched for."""
+        """What a folder may hold whose last flush was torn: the others are known durable."""
         return self.states[self.flushed[-2] :]
 
 
@@ -47,7 +47,7 @@ def target(data: bytes) -> None:
     after = choices.below(4) if choices.below(4) == 3 else 0
     match choices.below(4):
         case 0:
-            # One at most: a second one could hit the only frame that vouches for the first.
+            # One at most: a second one could hit the only frame that says the first was durable.
             for _ in range(choices.below(2)):
                 _flip(disk, choices)
             _check_possible(disk, history.possible(), after)
@@ -135,7 +135,7 @@ def _forge(disk: Disk, choices: Choices) -> None:
                     payload = packed(choices, _HEADER)
                 case 7:
                     payload = edited(payload, choices)
-            encoder = WalFrameEncoder(seed, position=0, vouched=0)
+            encoder = WalFrameEncoder(seed, position=0, known_durable=0)
             encoder.add(FrameKind.SEGMENT, choices.below(8), choices.below(8), payload)
             disk.put(path, b"".join(encoder.buffers()) + disk.get(path)[end:])
         case _:

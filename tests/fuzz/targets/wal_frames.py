@@ -54,7 +54,7 @@ def forged(choices: Choices, seed: int = SEED) -> bytes:
 
 def _sound(choices: Choices) -> tuple[bytes, list[int]]:
     """Return frames as the log writes them, and where each begins."""
-    encoder = WalFrameEncoder(SEED, position=0, vouched=choices.below(256))
+    encoder = WalFrameEncoder(SEED, position=0, known_durable=choices.below(256))
     starts = []
     index = choices.below(256)
     for _ in range(1 + choices.below(6)):
@@ -88,7 +88,7 @@ def _check_any(stream: bytes) -> None:
 
 def _check_same_bytes(stream: bytes, position: int, frame: WalFrame) -> None:
     """What was read is what an encoder writes, but for what no checksum needs to cover."""
-    encoder = WalFrameEncoder(SEED, position=position, vouched=frame.vouched)
+    encoder = WalFrameEncoder(SEED, position=position, known_durable=frame.known_durable)
     encoder.add(FrameKind(frame.kind), frame.index, frame.term, frame.payload)
     wanted = b"".join(encoder.buffers())[: FRAME_HEADER_SIZE + len(frame.payload)]
     found = bytearray(stream[position : position + len(wanted)])
