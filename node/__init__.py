@@ -1,1 +1,1 @@
-"""One node: its settings, its server for clients, its life from start to stop."""
+"""One node: its settings, its server for clients, and its life cycle."""

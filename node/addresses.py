@@ -1,4 +1,4 @@
-"""HOST:PORT, and which hosts only this machine can reach."""
+"""Parsing of HOST:PORT, and checks for loopback and wildcard hosts."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def is_address(host: str) -> bool:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches `host`; a name other than localhost may be anybody's."""
+    """Return whether `host` is a loopback address or `localhost`; other names never count."""
     try:
         return ipaddress.ip_address(host).is_loopback
     except ValueError:

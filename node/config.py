@@ -109,8 +109,8 @@ class NodeConfig:
     join: bool = _setting(
         False,
         parse_flag,
-        "Found no cluster and wait to be added: for new nodes, and for replaced disks if"
-        " `cluster` does not list the members of today.",
+        "Do not bootstrap a cluster; wait to be added. For new nodes, and for replaced disks if"
+        " `cluster` does not list the current members.",
         Takes.RESTART,
     )
     raft: Address = _setting(  # noqa: RUF009  # it returns a `field`
@@ -216,7 +216,7 @@ class NodeConfig:
     check_quorum: int = _setting(
         1_000,
         duration(10, 60_000),
-        "A leader that hears from no majority so long steps down.",
+        "A leader that hears from no majority for this long steps down.",
         replica="check_quorum_s",
     )
     cache_bytes: int = _setting(
@@ -235,7 +235,8 @@ class NodeConfig:
     wal_retain_bytes: int = _setting(
         128 * MiB,
         size(0, 1024 * 1024 * MiB),
-        "Log kept behind the checkpoint for nodes that were away; who needs more gets a snapshot.",
+        "Log kept behind the checkpoint for nodes that were away; those further behind get a"
+        " snapshot.",
         replica="wal_retain_bytes",
     )
     catchup_bytes_per_s: int = _setting(
@@ -263,8 +264,8 @@ class NodeConfig:
     clock_offset_max: int = _setting(
         10_000,
         duration(100, 3_600_000),
-        "A leader whose clock differs by more from the majority's stamps by theirs, and"
-        " removes nothing by age.",
+        "A leader whose clock is further off the majority's uses their time for timestamps,"
+        " and removes nothing by age.",
         replica="clock_offset_max_s",
     )
     retention_period: int = _setting(
@@ -282,7 +283,7 @@ class NodeConfig:
     scrub_pause: int = _setting(
         86_400_000,
         duration(1_000, 366 * 86_400_000),
-        "Time between two such rounds; the first begins soon after the start.",
+        "Time between two rounds of scrubbing; the first begins soon after the start.",
         replica="scrub_pause_s",
     )
     compaction_period: int = _setting(
@@ -300,12 +301,12 @@ class NodeConfig:
 
     @property
     def http_url(self) -> str:
-        """Base URL that other nodes and redirected clients are told."""
+        """Base URL advertised to other nodes and to redirected clients."""
         return self.http_advertise or url_of(self.http, "https" if self.tls_cert else "http")
 
     @property
     def is_guarded(self) -> bool:
-        """Strangers may reach it: they can neither listen nor do anything without a token."""
+        """Whether the node has both TLS and a root token, and so may face an untrusted network."""
         return self.tls_cert is not None and self.root_token_file is not None
 
     @property
@@ -348,7 +349,7 @@ class NodeConfig:
             )
 
     def _check_exposure(self) -> None:
-        """Refuse to listen, or to trust peers, where strangers may reach or pose as them."""
+        """Refuse addresses beyond loopback, unless the node is guarded or `insecure` is set."""
         if self.insecure or self.is_guarded:
             return
         used = {"http": self.http, "raft": self.raft}

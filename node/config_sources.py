@@ -1,7 +1,7 @@
-"""A node's settings, from flags, the environment and a TOML file.
+"""Loading of a node's settings from flags, the environment and a TOML file.
 
-A flag beats the environment, that beats the file, that beats the default. A name nobody knows is an
-error that names the nearest known one. And how people write what a setting has.
+A flag beats the environment, which beats the file, which beats the default. An unknown name is an
+error that suggests the nearest known one.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from .setting_values import Number
 logger = logging.getLogger(__name__)
 
 _NOT_OURS: Final = frozenset({"CUTE_SERVER", "CUTE_CA", "CUTE_TOKEN"})
-"""Variables of the other commands."""
+"""Variables that belong to the client commands of `cute`."""
 _TYPO: Final = 0.85
-"""Likeness above which an unknown CUTE_ variable is a typing error. Others are let pass: Kubernetes
-puts CUTE_SERVICE_HOST and the like into every pod beside a service named `cute`."""
+"""Similarity, 0 to 1, above which an unknown CUTE_ variable counts as a typo. Others are ignored:
+Kubernetes puts CUTE_SERVICE_HOST and the like into every pod beside a service named `cute`."""
 
 
 def load_config(flags: Mapping[str, object], environment: Mapping[str, str]) -> NodeConfig:
@@ -56,7 +56,7 @@ def _parsed(given: Mapping[str, object], source: str) -> dict[str, Any]:
 
 
 def _value(name: str, value: object, source: str) -> object:
-    """Return a setting's value. A duration in `M` was once written for minutes: the node starts."""
+    """Parse a setting's value. `M` counts as minutes, with a warning, as in released builds."""
     parse = SETTINGS[name].parse
     try:
         return parse(value)
@@ -109,7 +109,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
 
 
 def default_text(setting: Setting) -> str | None:
-    """Return a default as people write it, None if there is none."""
+    """Return a setting's default as text with its unit, None if it has none."""
     default = setting.default
     if default in (dataclasses.MISSING, None, frozenset()):
         return None

@@ -1,8 +1,8 @@
-"""The node's event loop: as asyncio has it, but it takes few messages at a time.
+"""The node's event loop: asyncio's, but with few ready connections in each iteration.
 
-asyncio asks the system which connections have something, handles all of them, and only then does
-what follows from it. With hundreds of clients a turn of the loop takes tens of milliseconds, and an
-append needs ten turns. The system hands connections out in turns, so nobody is left out.
+asyncio handles all ready connections before it runs the callbacks that they schedule. With hundreds
+of clients an iteration takes tens of milliseconds, and an append needs ten iterations. epoll
+returns ready connections round-robin, so a limit starves none of them.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ import selectors
 from typing import Any, Final
 
 READY_MAX: Final = 32
-"""Connections handled in a turn of the loop."""
+"""Connections handled in one iteration of the loop."""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
@@ -23,7 +23,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
 
 
 class _Epoll:
-    """`select.epoll`, of which no class can be made; it hands out READY_MAX at a time."""
+    """A wrapper of `select.epoll`, which cannot be subclassed, that returns READY_MAX at most."""
 
     def __init__(self) -> None:
         self._epoll = select.epoll()

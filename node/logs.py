@@ -22,26 +22,26 @@ logger = logging.getLogger(__name__)
 
 LINES_KEPT: Final = 200
 QUIET_S: Final = 10.0
-"""Between two lines about the same that strangers can cause."""
-_BY_STRANGERS: Final = frozenset(
+"""Least time between two lines about the same event, for events that any client can cause."""
+_RATE_LIMITED: Final = frozenset(
     {"refused a connection", "refused a node", "request failed", "a follower's read failed"}
 )
-"""Events that somebody can cause hundreds of times a second."""
+"""Events that an unauthenticated client can cause hundreds of times a second."""
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({}))) | {"message", "asctime", "taskName"}
 
 
 def configure_logging(level: str, log_format: str) -> None:
-    """Send what is of `level` or above to stderr; only the process's main function calls this."""
+    """Log to stderr at `level` and above. Called only for a process that is a node."""
     handler = logging.StreamHandler(sys.stderr)
-    handler.addFilter(Seldom())
+    handler.addFilter(RateLimit())
     handler.setFormatter(JsonLines() if log_format == "json" else TextLines())
     logging.basicConfig(level=level.upper(), handlers=[handler, LAST_LINES], force=True)
     logging.getLogger("asyncio").setLevel(logging.WARNING)
 
 
 class LogFiles:
-    """The files that stdout and stderr lead to, if whoever started this process had them do so."""
+    """The regular files that stdout and stderr are redirected to, if any."""
 
     def __init__(self) -> None:
         self._paths: dict[int, str] = {}
@@ -51,7 +51,7 @@ class LogFiles:
                     self._paths[number] = os.readlink(f"/proc/self/fd/{number}")
 
     def follow(self) -> None:
-        """Where a file was moved away, as log rotation does it, go on in a new one."""
+        """Reopen each file that log rotation has moved away."""
         for number, path in self._paths.items():
             try:
                 if os.path.exists(path) and os.path.samestat(os.stat(path), os.fstat(number)):
@@ -63,19 +63,20 @@ class LogFiles:
                 logger.warning("the log stays in the file moved away", extra={"error": str(error)})
 
 
-class Seldom(logging.Filter):
-    """Lets one line in `QUIET_S` pass about each event that strangers can cause; the next one says
-    how many were left out, as `untold`.
+class RateLimit(logging.Filter):
+    """A rate limit of one line in `QUIET_S` for each event that any client can cause.
+
+    The next line that passes says in `untold` how many were dropped.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._told: dict[str, tuple[float, int]] = {}
-        """When an event was told last, and how often it was not told since."""
+        """Time of the last line and count of lines dropped since, by event."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         event = record.name if record.name.startswith("aiohttp.") else record.msg
-        if event is record.msg and event not in _BY_STRANGERS:
+        if event is record.msg and event not in _RATE_LIMITED:
             return True
         told_at, untold = self._told.get(event, (-QUIET_S, 0))
         if told_at <= record.created < told_at + QUIET_S:
@@ -88,14 +89,15 @@ class Seldom(logging.Filter):
 
 
 class LoopErrors:
-    """An event loop's exception handler. While no file may be opened, asyncio tells of each of its
-    attempts to accept a connection, many a second; one line in a while says as much.
+    """An exception handler for the event loop that rate-limits failures to accept connections.
+
+    While file descriptors are exhausted, asyncio reports every attempt, many a second.
     """
 
     def __init__(self) -> None:
         self._quiet_until = 0.0
         self._untold = 0
-        """Attempts since the last line."""
+        """Failed attempts since the last line."""
 
     def __call__(self, loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")
@@ -145,17 +147,17 @@ class JsonLines(logging.Formatter):
 
 class Line(msgspec.Struct, frozen=True):
     at: int
-    """Ms since the epoch."""
+    """Time of the event, ms since the Unix epoch."""
     level: str
-    """`info`, `warning`, `error`."""
+    """Log level: `info`, `warning`, `error`."""
     event: str
-    """What happened, in constant words."""
+    """Text of the event, the same for every occurrence."""
     facts: dict[str, Any]
-    """What belongs to the case; sizes end in `_bytes`, durations in `_ms` or `_s`."""
+    """Details of this occurrence; sizes end in `_bytes`, durations in `_ms` or `_s`."""
 
 
 class LastLines(logging.Handler):
-    """Keeps the last lines in memory, for the page."""
+    """A handler that keeps the last lines in memory, for the web page."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -165,7 +167,7 @@ class LastLines(logging.Handler):
         self._records.append(record)
 
     def since(self, moment: int) -> list[Line]:
-        """Return the lines after `moment`, ms since the epoch."""
+        """Return the lines after `moment`, ms since the Unix epoch."""
         return [_line(each) for each in list(self._records) if int(each.created * 1000) > moment]
 
 

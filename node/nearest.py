@@ -1,4 +1,4 @@
-"""The name somebody probably meant."""
+"""Suggestions for mistyped names."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 
 @lru_cache(maxsize=1024)
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
-    """Who is wrong once is wrong again: the same mistake is not looked into twice."""
+    """Search for `nearest`; cached, since a client that is wrong once repeats its mistake."""
     parts = _parts(name)
     return max(known, key=lambda each: _likeness(parts, _parts(each)), default=None)
 
 
 def _likeness(these: frozenset[str], those: frozenset[str]) -> float:
-    """Dice's coefficient: 1 for the same name, 0 for names that share no letter.
+    """Return Dice's coefficient: 1 for the same name, 0 for names that share no letter.
 
     It takes microseconds, where `difflib` takes a millisecond: refusing has to be cheap.
     """

@@ -1,9 +1,8 @@
-"""A node's life: listen, recover, serve, drain, stop.
+"""A node's life cycle: listen, recover, serve, drain, stop.
 
-The server comes first, so that `/livez` answers during recovery. A stop refuses new requests, lets
-those under way finish, hands leadership over and flushes. A replica that fails ends the process at
-once: after a failed write or fsync nobody knows what reached the disk, so it must not say another
-word.
+The server starts first, so that `/livez` answers during recovery. A stop refuses new requests, lets
+those under way finish, hands leadership over and flushes. A failed replica ends the process at
+once: after a failed write or fsync the disk's contents are unknown, so the node must not answer.
 """
 
 from __future__ import annotations
@@ -39,17 +38,17 @@ EXIT_DONE: Final = 0
 EXIT_REFUSED: Final = 1
 EXIT_REPLICA_FAILED: Final = 70
 _OWN_FILES: Final = 1024
-"""Room for the write-ahead log, peers, and segments: three for each stream that is written to."""
+"""File descriptors for the write-ahead log, peers, and segments (three for each active stream)."""
 _MAC_FILES_MAX: Final = 10_240
-"""macOS refuses a larger limit (OPEN_MAX), also where it says that there is none."""
+"""Largest limit of open files that macOS accepts (OPEN_MAX), even if it reports no hard limit."""
 STOP_TIMEOUT_S: Final = 60.0
-"""A checkpoint that takes longer is given up: the write-ahead log has everything."""
+"""Longest wait for the last checkpoint. Giving up is safe: the write-ahead log has everything."""
 
 
 async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     """Run one node until SIGTERM or SIGINT; return the exit status of the process.
 
-    SIGHUP makes it go by what `read` returns then. Ends the process itself, with status 70, if the
+    SIGHUP reloads the settings by calling `read`. Ends the process itself, with status 70, if the
     replica fails. Raises ConfigError.
     """
     stop, changed, log_files = asyncio.Event(), asyncio.Event(), LogFiles()
@@ -62,7 +61,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         return EXIT_DONE
     config = context.config
     try:
-        server = await Server.start(context)
+        server = await Server.start(context)  # before recovery, so that /livez answers
     except OSError as error:
         logger.error(
             "cannot listen for clients", extra={"http": config.http_url, "error": str(error)}
@@ -99,10 +98,11 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
 async def _prepared(
     config: NodeConfig, read: Callable[[], NodeConfig], stop: asyncio.Event, manager: ServiceManager
 ) -> Context | None:
-    """Return what requests share; None if the node is stopped before.
+    """Return the context that requests share; None if the node is stopped first.
 
-    If a certificate or a token is missing or wrong, a new node is refused (ConfigError). One that
-    ran before waits: somebody may be replacing it, and nobody be there to start the node again.
+    With a missing or bad certificate or token a new node raises ConfigError. A node that has run
+    before waits: the file may be in the middle of a replacement, with nobody there to restart the
+    node.
     """
     told = ""
     while not stop.is_set():
@@ -141,7 +141,7 @@ async def _reload_when(
 
 
 def _condition(context: Context) -> str:
-    """What the node is doing, in a few words for who looks after it."""
+    """Return the node's state in a few words, for `systemctl status`."""
     reason = why_not_ready(context)
     if reason is not None:
         refused = context.certificates.current.fault if context.certificates is not None else ""
@@ -153,9 +153,7 @@ def _condition(context: Context) -> str:
 
 
 async def _recover(config: ReplicaConfig, stop: asyncio.Event) -> Replica:
-    """Start the replica; a signal meanwhile ends the process, as a crash would: recovery is made
-    for that.
-    """
+    """Start the replica. A signal meanwhile ends the process like a crash, which is safe."""
     starting = asyncio.ensure_future(Replica.start(config))
     stopping = asyncio.ensure_future(stop.wait())
     await asyncio.wait({starting, stopping}, return_when=asyncio.FIRST_COMPLETED)
@@ -183,8 +181,9 @@ async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
 
 
 def _allow_files(wanted: int) -> None:
-    """Open as many files as may be: nobody knows how many streams there will be. Fewer than
-    `wanted` are too few for a node whose clients take all the connections they may.
+    """Raise the limit of open files to its maximum, since the number of streams is unknown.
+
+    Warns if that is below `wanted`, which a node needs with `connections_max` clients.
     """
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = min(hard, _MAC_FILES_MAX) if sys.platform == "darwin" else hard

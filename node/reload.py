@@ -1,6 +1,7 @@
-"""New settings for a node that runs, as SIGHUP asks for them.
+"""Reloading the settings of a running node, on SIGHUP.
 
-All of them are read, and the files that they name, before any counts: a mistake changes nothing.
+All settings, and the files that they name, are read before any takes effect: a mistake changes
+nothing.
 """
 
 from __future__ import annotations
@@ -22,13 +23,13 @@ logger = logging.getLogger(__name__)
 
 
 async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
-    """Go by the settings that `read` returns, but for those that need a restart.
+    """Apply the settings that `read` returns, except those that need a restart.
 
-    The log says what has changed, or what is wrong with them.
+    Logs what has changed, or what is wrong with them.
     """
     old = context.config
     try:
-        new, wanted, roots, certificates = await asyncio.to_thread(_look, old, read)
+        new, wanted, roots, certificates = await asyncio.to_thread(_load, old, read)
         context.change(new, roots, certificates)
     except (ConfigError, BadCertificate, OSError) as error:
         logger.error("the old settings stay in use", extra={"reason": str(error)})
@@ -45,12 +46,11 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
         logger.warning("changed settings wait for a restart", extra=extra)
 
 
-def _look(
+def _load(
     old: NodeConfig, read: Callable[[], NodeConfig]
 ) -> tuple[NodeConfig, NodeConfig, Sequence[str], Certificates | None]:
-    """Return what a node can go by without a restart, what it should go by, and what the files
-    hold. Raises ConfigError.
-    """
+    """Return the settings that apply without a restart, the settings as read, the root tokens and
+    the certificates. Raises ConfigError."""
     wanted = read()
     kept = {
         name: getattr(old, name)

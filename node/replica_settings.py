@@ -1,4 +1,4 @@
-"""A replica's settings, made of its node's."""
+"""Translation of a node's settings into its replica's."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ logger = logging.getLogger(__name__)
 
 _SECRET: Final = re.compile(rb"[\x21-\x7e]{1,1024}")
 _WRAPPED: Final = re.compile(rb"""(["']).*\1|\w*token=[^=].*""", re.IGNORECASE)
-"""A secret as files of variables have it: `"…"`, `CUTE_TOKEN=…`."""
+"""A secret pasted from an environment file: `"…"`, `CUTE_TOKEN=…`."""
 
 
 def read_secret(path: str) -> str:
@@ -23,8 +23,9 @@ def read_secret(path: str) -> str:
 
 
 def read_secrets(path: str) -> list[str]:
-    """Return one secret or two. Raises ValueError, which names the path and never what the file
-    holds.
+    """Return the file's one or two secrets.
+
+    Raises ValueError, which names the path and never the file's content.
     """
     try:
         lines = [line.rstrip() for line in read_plain(path).splitlines() if line.strip()]
@@ -44,5 +45,5 @@ def read_secrets(path: str) -> list[str]:
 
 
 def is_open_to_others(path: str) -> bool:
-    """May users read the file who are neither its owner nor in its group?"""
+    """Return whether the file is world-readable."""
     return bool(Path(path).stat().st_mode & stat.S_IROTH)

@@ -1,6 +1,6 @@
 """The listening socket. A connection's first bytes say which protocol its client speaks.
 
-With certificates all of them speak TLS. Who does not is told so, in the words it speaks.
+With certificates every connection uses TLS. A plaintext client gets an error in its own protocol.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from .requests.admission.slot import ConnectionSlot
 from .requests.problems import invalid
 
 _RECEIVED_BYTES_MAX = 64 * KiB
-"""At a time. asyncio takes memory for 256 KiB, however little comes, which tears the heap apart."""
-_LOOK_S = 0.4
-"""So often it is looked whose token is good no more."""
+"""Size of one read. asyncio allocates 256 KiB however little comes, which fragments the heap."""
+_TOKEN_CHECK_S = 0.4
+"""Interval of the check for revoked and expired tokens."""
 
 
 class Server:
-    """Serves clients from `start` to `close`; what it answers depends on the context."""
+    """The server for clients, from `start` to `close`."""
 
     def __init__(self, context: Context) -> None:
         self.feeds = Feeds(context)
@@ -42,12 +42,12 @@ class Server:
         self._http = App(context)
         self._listening: asyncio.Server
         self._watching: asyncio.Task[None] | None = None
-        """The certificates' files."""
+        """The task that watches the certificates' files."""
         self._watch: asyncio.TimerHandle | None = None
 
     @classmethod
     async def start(cls, context: Context) -> Server:
-        """Listen at the configured address; raises OSError if that is not to be had."""
+        """Listen at the configured address; raises OSError if it cannot be bound."""
         server = cls(context)
         try:
             await server._listen(*context.config.http)
@@ -55,21 +55,21 @@ class Server:
             await server._http.close()
             raise
         if not context.access.is_open:
-            server._look_at_callers()
+            server._check_tokens()
         return server
 
-    def _look_at_callers(self) -> None:
-        """What was open when a token was revoked, or ended, ends soon."""
-        self._watch = asyncio.get_running_loop().call_later(_LOOK_S, self._look_at_callers)
-        self._context.look_at_callers()
-        self.feeds.look_at_callers()
+    def _check_tokens(self) -> None:
+        """End open reads whose token was revoked or has expired, and schedule the next check."""
+        self._watch = asyncio.get_running_loop().call_later(_TOKEN_CHECK_S, self._check_tokens)
+        self._context.check_tokens()
+        self.feeds.check_tokens()
 
     async def _listen(self, host: str, port: int) -> None:
         loop = asyncio.get_running_loop()
 
         def accept() -> asyncio.Protocol:
-            newcomer = _Newcomer(self._context, self.feeds, self.broker, self._http.server)
-            return newcomer if handshakes is None else Knocking(handshakes, newcomer)
+            sniffer = _Sniffer(self._context, self.feeds, self.broker, self._http.server)
+            return sniffer if handshakes is None else Knocking(handshakes, sniffer)
 
         certificates, handshakes = self._context.certificates, None
         if certificates is not None:
@@ -99,8 +99,8 @@ class Server:
         await self._http.close()
 
 
-class _Newcomer(asyncio.Protocol):
-    """A new connection: reads until the first bytes tell, and leaves it to who speaks that."""
+class _Sniffer(asyncio.Protocol):
+    """A new connection, until its first bytes show which protocol's class takes it over."""
 
     def __init__(self, context: Context, feeds: Feeds, broker: Broker, http: web.Server) -> None:
         self._context = context
@@ -128,7 +128,7 @@ class _Newcomer(asyncio.Protocol):
         successor: asyncio.Protocol
         if begun.startswith(PREAMBLE_BEGIN):
             successor = FramedConnection(self._context, self._feeds, self._slot)
-        elif begun[0] == 0:  # of a size: no HTTP begins so, nor do frames
+        elif begun[0] == 0:  # the high byte of a Kafka request's size; never HTTP or a frame
             successor = KafkaConnection(self._broker, self._slot)
         else:
             self._context.non_http.discard(self._transport)
@@ -140,7 +140,7 @@ class _Newcomer(asyncio.Protocol):
 
 
 def _handshakes(context: Context, certificates: Certificates) -> Handshakes:
-    """Those of clients. Who speaks no TLS is answered by a server that does nothing else."""
+    """Return the TLS handshakes for clients, which answer a plaintext client with a problem."""
     problem = invalid("scheme", f"this port speaks TLS: connect to {context.config.http_url}")
 
     async def refuse(_: web.BaseRequest) -> web.Response:

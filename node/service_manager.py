@@ -1,7 +1,7 @@
-"""What systemd hears of this node: that it has started, that it lives, how it is.
+"""Notifications to systemd: readiness, watchdog and status.
 
-The protocol is one datagram of lines to the socket that NOTIFY_SOCKET names (sd_notify(3)). Where
-that variable is missing, nobody listens and nothing is sent.
+The protocol is one datagram of lines to the socket that NOTIFY_SOCKET names (sd_notify(3)). Without
+that variable nothing is sent.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 REPORT_S: Final = 2.0
-"""Between two reports; the unit's watchdog waits for longer."""
+"""Interval of reports; the unit's watchdog timeout is longer."""
 
 
 class ServiceManager:
@@ -21,7 +21,7 @@ class ServiceManager:
         self._address = environment.get("NOTIFY_SOCKET", "")
 
     def tell(self, *lines: str) -> None:
-        """Send `lines`, each a NAME=value. A node works on, whether somebody listens or not."""
+        """Send `lines`, each a NAME=value. Errors are ignored."""
         if not self._address:
             return
         address = "\0" + self._address[1:] if self._address.startswith("@") else self._address
@@ -31,9 +31,9 @@ class ServiceManager:
                 there.sendto("\n".join(lines).encode(), address)
 
     async def report(self, condition: Callable[[], str]) -> None:
-        """Say again and again that the event loop turns, and what `condition` says.
+        """Feed the watchdog and send `condition` as the status, for ever.
 
-        Ends only where nobody listens.
+        Returns at once without NOTIFY_SOCKET.
         """
         while self._address:
             self.tell("WATCHDOG=1", f"STATUS={condition()}")

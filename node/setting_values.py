@@ -1,4 +1,4 @@
-"""What settings may be: from TOML, a flag or a variable. A ValueError says what is wanted."""
+"""Parsers of settings' values from TOML, flags and variables. A ValueError says what is wanted."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .addresses import Address, parse_address
 
 
 class Takes(enum.Enum):
-    """The step after which a running node goes by a setting's new value."""
+    """The step that a running node needs before a setting's new value takes effect."""
 
     RELOAD = "reload"
     SWITCH = "reload; restart to turn it on or off"
@@ -37,11 +37,12 @@ def parse_text(value: object) -> str:
 
 
 _ELSEWHERE: Final = re.compile(r"[\w.@+-]+:[/\\]|\\\\|[\w.+-]+@[\w.-]+:")
-"""Begins s3:/bucket, nas:/backups, C:\\backups, \\\\nas\\backups, me@nas:backups."""
+"""The start of a remote or Windows path: s3:/bucket, nas:/backups, C:\\backups, \\\\nas\\backups,
+me@nas:backups."""
 
 
 def parse_path(value: object) -> str:
-    """Return a path of this machine; `~` is the home folder, also where no shell has seen it."""
+    """Return a local path with `~` expanded. Raises ValueError for one that looks remote."""
     path = os.path.expanduser(parse_text(value))
     if _ELSEWHERE.match(path) or (re.match(r"[\w.-]+:", path) and not os.path.exists(path)):
         raise ValueError(f"{path} is no path on this machine; if it is meant as one: ./{path}")
@@ -93,11 +94,11 @@ def parse_cluster(value: object) -> dict[str, Address]:
 
 @dataclass(frozen=True, slots=True)
 class Choice:
-    """One of `words`, in any case; where one is a list, in any order."""
+    """A parser for one of `words`, in any case; a comma-separated word matches in any order."""
 
     words: tuple[str, ...]
     others: Mapping[str, str] = field(default_factory=dict)
-    """What people write as well, and the word for it."""
+    """Aliases, each with the word that it stands for."""
 
     def __call__(self, value: object) -> str:
         given = _listed(str(value))
@@ -113,13 +114,13 @@ def _listed(text: str) -> list[str]:
 
 @dataclass(frozen=True, slots=True)
 class Number:
-    """A whole number within bounds."""
+    """A parser for a whole number from `low` to `high`."""
 
     low: int
     high: int
     parse: Callable[[str], int] = parse_count
     show: Callable[[int], str] = str
-    """Write a number as `parse` reads it."""
+    """The inverse of `parse`."""
     metavar: str = "N"
 
     def __call__(self, value: object) -> int:

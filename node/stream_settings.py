@@ -18,16 +18,16 @@ from .nearest import unknown
 from .setting_values import Choice, Number, duration, size
 
 Given: TypeAlias = int | float | str | bool
-"""As it comes out of a request's body."""
+"""A setting's value as decoded from a request's body."""
 
 ENCODED_BYTES_MAX: Final = 4 * MiB
-"""The records of one append, packed; no record can be larger."""
+"""Limit of the packed records of one append, and so of a single record."""
 RECORDS_MAX: Final = 10_000
-"""Of one append."""
+"""Limit of the records in one append."""
 
 
 class StreamConfigError(ValueError):
-    """`name` is unknown, or its value cannot be had."""
+    """The setting `name` is unknown, or its value is invalid."""
 
     def __init__(self, name: str, detail: str) -> None:
         super().__init__(detail)
@@ -35,12 +35,12 @@ class StreamConfigError(ValueError):
 
 
 class SettingNotBuilt(StreamConfigError):
-    """The value could be had if the setting `name` did anything yet."""
+    """The value is valid, but the setting `name` is not implemented."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamSetting:
-    """`parse` returns the value as it is kept, or raises ValueError saying what is wanted."""
+    """A setting of a stream. `parse` returns the value as stored, or raises ValueError."""
 
     default: int | str | bool
     parse: Callable[[Given], int | str | bool]
@@ -61,8 +61,9 @@ def complete_stream_config(given: Mapping[str, Given]) -> StreamConfig:
 
 
 def whole_stream_config(kept: StreamConfig) -> StreamConfig:
-    """Return all settings of a stream: those that are not `kept` with it are at their defaults, as
-    in streams of the system, and in those older than a setting.
+    """Return `kept` with defaults for the settings that it lacks.
+
+    System streams lack settings, and so do streams that are older than a setting.
     """
     return {**{name: setting.default for name, setting in STREAM_SETTINGS.items()}, **kept}
 
@@ -85,9 +86,9 @@ def parse_stream_config(given: Mapping[str, Given]) -> dict[str, int | str | boo
 
 
 def minutes_for_m(given: Mapping[str, Given]) -> dict[str, Given]:
-    """Return settings as they were once understood, when `6M` was six minutes.
+    """Return the settings with `6M` read as six minutes, as released builds read it.
 
-    A program that creates its stream at each start goes on with the one that is there.
+    A program that creates its stream at each start so keeps working with the existing stream.
     """
     return {
         name: f"{value[:-1]}min"
@@ -110,7 +111,7 @@ def _parsed(name: str, setting: StreamSetting, value: Given) -> int | str | bool
 
 
 def _for_ever(value: Given) -> bool:
-    """Return what cannot be taken back: only these two words are clear enough."""
+    """Parse the flag of an irreversible setting: only `true` and `false` are clear enough."""
     word = str(value).strip().lower()
     if word not in ("true", "false"):
         raise ValueError(f"{value!r} is neither true nor false")

@@ -1,4 +1,4 @@
-"""The frames that a node sends."""
+"""Builders of the frames that a node sends."""
 
 from __future__ import annotations
 
@@ -33,7 +33,11 @@ def receipt_frame(context: Context, request_id: int, receipt: Receipt) -> bytes:
 def problem_frame(
     context: Context, request_id: int, problem: Problem, token: str | None = None
 ) -> bytes:
-    """`request_id` 0 is for what concerns the connection; `token` is the problem's own."""
+    """Return a PROBLEM frame.
+
+    `request_id` 0 means the whole connection. `token` is the `request_id` inside the problem, which
+    logs name too.
+    """
     described = describe(problem, token or context.request_id(None))
     retry_after_s = None
     if problem.status in (429, 503):
@@ -45,7 +49,7 @@ def problem_frame(
 
 
 def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes:
-    """Return a PAGE's payload for who has everything of the stream before `start`."""
+    """Return a PAGE's payload for a subscriber that has all records before `start`."""
     result = page.result
     head = frames.PageHead(
         start,
@@ -61,7 +65,7 @@ def page_payload(context: Context, stream: str, page: Page, start: int) -> bytes
 
 
 def _seen(context: Context) -> tuple[str, str | None, int, int]:
-    """Who answers, and how far it is: node, leader, term, applied index."""
+    """Return this node's id, the leader, the term and the applied Raft index."""
     replica = context.replica
     if replica is None:
         return context.config.id, None, 0, 0

@@ -1,7 +1,7 @@
 """One append that came as a frame, up to its answer.
 
-It costs no task and no timer of its own beside the replica's: what it needs is at hand, but for
-conditions, and records that another thread has to look at.
+An append needs no task and no timer beside the replica's, unless it has conditions or its records
+are checked on another thread.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from .codec import AppendHead, Frame, MalformedFrame
 logger = logging.getLogger(__name__)
 
 ROUTE: Final = ("door", "APPEND")
-"""As the metrics name it."""
+"""The route's labels in the metrics."""
 _head_decoder: Final = msgspec.msgpack.Decoder(AppendHead)
 
 
 class AppendCall:
-    """`answer` is called once, with the frame to send; maybe before `begin` returns."""
+    """One append. `answer` is called once, with the frame to send, maybe before `begin` returns."""
 
     __slots__ = ("_answer", "_began", "_caller", "_context", "_frame", "_taken", "_task")
 
@@ -56,9 +56,10 @@ class AppendCall:
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, after: asyncio.Task[None] | None) -> asyncio.Task[None] | None:
-        """`after`: the task of an append before this one, which is not queued yet.
+        """Check the append and queue it behind `after`, the task of an earlier one not yet queued.
 
-        Returns the task that ends when this one is queued, or None if it is, or was refused.
+        Returns the task that ends when this append is queued; None if it is queued already, or
+        refused.
         """
         self._context.begin()
         try:
@@ -99,7 +100,7 @@ class AppendCall:
     async def _queue(
         self, append: Append | Sent, timeout_s: float, after: asyncio.Task[None] | None
     ) -> None:
-        """In the order they came: of one producer, what overtakes another is refused."""
+        """Queue in arrival order: a batch that overtakes its producer's last is refused."""
         try:
             if isinstance(append, Sent):
                 append = await append_of(self._context, append)
@@ -145,7 +146,7 @@ class AppendCall:
 
 
 def _sent(payload: bytes) -> tuple[Sent, float]:
-    """Return the append, and how long it may take. Raises Problem."""
+    """Return the append and its timeout in seconds. Raises Problem."""
     try:
         packed, batch = frames.append_parts(payload)
         head = _head_decoder.decode(packed)
@@ -164,7 +165,7 @@ def _sent(payload: bytes) -> tuple[Sent, float]:
 
 
 def _no_leader(replica: Replica) -> Problem:
-    """Return the refusal that says where to go."""
+    """Return the problem `no_leader`, with the leader's address if it is known."""
     leader, url = replica.status.leader_id, replica.status.leader_http
     detail = "nobody leads at the moment" if leader is None else f"the leader is {leader}"
     return Problem("no_leader", detail, leader=leader, leader_http=url)

@@ -5,7 +5,7 @@ directions follow. Numbers are little-endian.
 
     preamble  "CUTE" 00 00 01 0a          01: the version
     frame     size        u32             bytes that follow this field
-              request_id  u32             chosen by who asks; its answer carries it, in any order
+              request_id  u32             chosen by the client; its answer carries it, in any order
               kind        u8
               payload
 
@@ -26,13 +26,13 @@ directions follow. Numbers are little-endian.
 A FOLLOW is answered with pages until a PROBLEM or an UNFOLLOW under its request_id ends it: one at
 once, then as records are committed, and an empty one every `beat_ms` while there are none. The node
 sends while there is credit, so one page may pass it. Trimmed records end it with `offset_trimmed`.
-CREDIT and UNFOLLOW for what has ended meanwhile are nobody's fault, and passed over.
+CREDIT and UNFOLLOW for what has ended meanwhile are ignored.
 
 A node that needs a token tells nothing before it has a good one: its first HELLO names no leader
 and no cluster, and a second one answers the TOKEN. Anything else in the place of that ends the
 connection with a PROBLEM.
 
-A node refuses kinds, versions and members of a head that it does not know; a client passes over
+A node refuses kinds, versions and members of a head that it does not know; a client ignores
 members of answers that it does not know. A node answers appends if it leads, else with the problem
 `no_leader` and with `leader` and `leader_http` in it, as far as it knows.
 """
@@ -54,7 +54,7 @@ from ..requests.queries import INTEGER_MAX, Count, Timeout
 VERSION: Final = 1
 PREAMBLE: Final = b"CUTE\x00\x00\x01\n"
 PREAMBLE_BEGIN: Final = PREAMBLE[:6]
-"""What all versions begin with."""
+"""The prefix that the preambles of all versions share."""
 
 HELLO: Final = 1
 APPEND: Final = 2
@@ -68,10 +68,10 @@ TOKEN: Final = 9
 
 CREDIT_MAX: Final = 16 * MiB
 BEAT_S: Final = 1.0
-"""Longest time without a page, were it an empty one."""
+"""Longest time without a page; an empty one is sent then."""
 
 FRAME: Final = struct.Struct("<IIB")
-"""Size, request id, kind."""
+"""A frame's header: size, request id, kind."""
 _SIZE_BYTES: Final = 4
 SIZE_MIN: Final = FRAME.size - _SIZE_BYTES
 _HEAD_SIZE: Final = struct.Struct("<H")
@@ -82,28 +82,27 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     version: int
     node: str
     leader: str | None
-    """The node's id that leads, as far as this one knows."""
+    """Id of the leader, as far as this node knows."""
     frame_bytes_max: int
-    """A larger size closes the connection."""
+    """Limit of a frame's size; a larger frame closes the connection."""
     requests_max: int
-    """The node reads on when fewer are under way."""
+    """Limit of requests under way; at the limit the node stops reading."""
     cluster: str | None
-    """Id of the cluster; None if the node has not heard of it yet. Nodes that do not say it refuse
-    a FOLLOW with a `stream_id`.
-    """
+    """Id of the cluster; None if the node has not heard of it yet. Nodes that omit this field also
+    refuse a FOLLOW with a `stream_id`."""
     needs_token: bool = False
     beat_ms: int = 0
-    """How often an empty page comes while there are no records; 2500 from nodes that do not say."""
+    """Interval of empty pages while there are no records; 2500 if the node omits the field."""
 
 
 class AppendHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """What an HTTP append has in its path, query and headers."""
+    """The parts of an append that HTTP carries in its path, query and headers."""
 
     stream: str
     timeout_ms: Timeout
     if_offset: Count | UnsetType = UNSET
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
-    """The others, as the JSON of the parameter `if`."""
+    """Conditions other than the offset, as the JSON of the parameter `if`."""
     idempotency_key: str | UnsetType = UNSET
 
 
@@ -111,15 +110,15 @@ class FollowHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     stream: str
     credit: Annotated[int, Meta(ge=1, le=CREDIT_MAX)]
     offset: Annotated[int, Meta(ge=-INTEGER_MAX, le=INTEGER_MAX)] | UnsetType = UNSET
-    """Where to begin, negative from the end; by default the oldest kept record."""
+    """First offset, negative from the end; by default the oldest kept record."""
     after: Count | UnsetType = UNSET
-    """Begin when the node has applied this index."""
+    """A Raft index that the node has to apply before it begins."""
     stream_id: str | None = None
-    """Refused if the name means another stream."""
+    """Id of the stream meant; the FOLLOW is refused if the name belongs to another."""
 
 
 class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The page is the records of [offset, next_offset): the first batch may begin before it."""
+    """The head of a page of records [offset, next_offset); its first batch may begin earlier."""
 
     offset: int
     next_offset: int
@@ -131,13 +130,13 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
     term: int
     index: int
     id: str
-    """The stream's."""
+    """The stream's id."""
     partitions: int = 1
-    """How many the stream has; the page is of this one alone."""
+    """The stream's number of partitions; the page is of one of them."""
 
 
 class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The members beside the receipt say what an HTTP answer's `Cute-…` headers say."""
+    """A receipt, and the facts that an HTTP answer has in its `Cute-…` headers."""
 
     receipt: Receipt
     node: str
@@ -149,7 +148,7 @@ class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class ProblemAnswer(msgspec.Struct, frozen=True):
     problem: dict[str, Any]
-    """As in the body of an HTTP answer (RFC 9457)."""
+    """The problem as in the body of an HTTP answer (RFC 9457)."""
     retry_after_s: int | None
     node: str
     leader: str | None
@@ -164,7 +163,7 @@ class Frame(NamedTuple):
 
 
 class MalformedFrame(ValueError):
-    """What came is no frame: where the next one begins is not known either."""
+    """The bytes are no frame, so the start of the next frame is unknown too."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -185,7 +184,7 @@ def page_of(head: PageHead, batches: Iterable[Buffer]) -> bytes:
 
 
 def credit_of(payload: bytes) -> int:
-    """Raises MalformedFrame."""
+    """Return the bytes that a CREDIT grants. Raises MalformedFrame."""
     if len(payload) != _CREDIT.size:
         raise MalformedFrame(f"a CREDIT of {len(payload)} bytes")
     return int(_CREDIT.unpack(payload)[0])
@@ -203,7 +202,7 @@ def append_parts(payload: bytes) -> tuple[bytes, bytes]:
 
 
 class FrameReader:
-    """Cuts what arrives into frames; holds what has arrived of those that are not taken yet."""
+    """A buffer that cuts received bytes into frames."""
 
     def __init__(self, size_max: int) -> None:
         self.size_max = size_max
@@ -257,9 +256,9 @@ class FrameReader:
         self._at, self._more, self._more_bytes = 0, [], 0
 
     def skip(self) -> int | None:
-        """Pass over the frame of which `next` lacks a part; return its request id.
+        """Discard the incomplete frame, and its rest as it arrives; return its request id.
 
-        None: so little of it is there that nothing is known of it.
+        Returns None, and discards nothing, if not even its header is here.
         """
         if self.held_bytes < FRAME.size:
             return None

@@ -1,12 +1,9 @@
 """One connection that speaks frames (`codec.py`); `node/DESIGN.md` has the reasons.
 
-What a client can make the node hold is bounded:
-
-- Requests under way by REQUESTS_MAX: with more the node does not read on.
-- Their bytes by the node's budget for bodies: a frame for which there is no room is skipped.
-- A frame by what an HTTP body may have.
-- Answers that the client does not take: the node does not read on, and after a while it closes the
-  connection.
+A client can make the node hold only so much. Requests under way are bounded by REQUESTS_MAX, at
+which the node stops reading. Their bytes count against the node's budget for bodies, and a frame
+without room is skipped. A frame is as large as an HTTP body at most. If the client does not read
+its answers, the node stops reading, and later closes the connection.
 """
 
 from __future__ import annotations
@@ -36,35 +33,35 @@ from .feeds import ROUTE as FOLLOW_ROUTE
 from .feeds import Feeds, Subscriber
 
 REQUESTS_MAX: Final = 1024
-"""Under way at a time on one connection."""
+"""Limit of requests under way on one connection."""
 FRAMES_PER_TURN: Final = 100
 FRAME_US: Final = 25
 _FRAME_BYTES: Final = 128
-"""A small append, and what it takes; see `Turns`."""
+"""Size of a small append, to estimate the count of waiting frames for `Turns`."""
 _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 
 
 class FramedConnection(BinaryConnection):
-    """Takes over a connection that began with the preamble, which it receives again."""
+    """A connection that began with the preamble, which it receives again."""
 
     def __init__(self, context: Context, feeds: Feeds, slot: ConnectionSlot) -> None:
         super().__init__(context, slot)
         self._feeds = feeds
         self._identifying: asyncio.Task[None] | None = None
         self._reader = FrameReader(HEAD_BYTES_MAX)
-        """Larger frames are for those who are known."""
+        """The reader; its limit is raised once the client is authenticated."""
         self._preamble = b""
         self._partial_taken = 0
-        """Of the budget, for a frame that is not whole yet."""
+        """Bytes of the body budget that an incomplete frame holds."""
         self._under_way = 0
         self._not_queued: asyncio.Task[None] | None = None
-        """The newest append that another thread looks at."""
+        """The task of the newest append that is still being checked on another thread."""
         self._subscribers: dict[int, Subscriber] = {}
         self._answers: list[bytes] = []
         self._pushed_bytes = 0
         self._turn_wait: asyncio.Task[None] | None = None
-        """Others are served first."""
-        self._is_turn_due = False
+        """The task that waits for this client's turn."""
+        self._is_flush_due = False
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -75,7 +72,7 @@ class FramedConnection(BinaryConnection):
             subscriber.end()
         self._subscribers.clear()
 
-    # ---- what comes
+    # ---- receiving
 
     def data_received(self, data: bytes) -> None:
         if self._is_closing:
@@ -87,7 +84,7 @@ class FramedConnection(BinaryConnection):
             self._work()
 
     def _greeted(self, data: bytes) -> bytes:
-        """Return what follows the preamble."""
+        """Consume the preamble, greet once it is complete, and return the bytes behind it."""
         size = len(frames.PREAMBLE)
         rest = data[size - len(self._preamble) :]
         self._preamble += data[: size - len(self._preamble)]
@@ -110,7 +107,7 @@ class FramedConnection(BinaryConnection):
         self._transport.write(greeting)
 
     def _on_token(self, frame: Frame) -> None:
-        """Find out who the client is, before it asks for anything."""
+        """Authenticate the client by its first frame."""
         if frame.kind != frames.TOKEN or self._identifying is not None:
             self._end(Problem("unauthenticated", "a TOKEN is wanted first, and its answer awaited"))
             return
@@ -129,7 +126,7 @@ class FramedConnection(BinaryConnection):
                 self._greet()
 
     def _work(self, *, has_turn: bool = False) -> None:
-        """Begin on what has arrived, as far as there is room."""
+        """Start the frames that have arrived, as far as there is room."""
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
         try:
@@ -164,7 +161,7 @@ class FramedConnection(BinaryConnection):
             turns.spend(FRAME_US * count)
 
     def _await_turn(self) -> None:
-        """Go on with what has come when it is this client's turn, and read no more until then."""
+        """Stop reading until it is this client's turn, then go on with the buffered frames."""
         if self._turn_wait is None:
             self._turn_wait = asyncio.get_running_loop().create_task(self._go_on())
 
@@ -183,7 +180,7 @@ class FramedConnection(BinaryConnection):
         self._not_queued = call.begin(before) or before
 
     def _on_follow(self, frame: Frame) -> None:
-        """Begin, feed or end a read that stays open."""
+        """Handle a FOLLOW, CREDIT or UNFOLLOW."""
         subscriber = self._subscribers.get(frame.request_id)
         if frame.kind == frames.FOLLOW:
             self._follow(frame)
@@ -214,7 +211,7 @@ class FramedConnection(BinaryConnection):
             self._subscribers[frame.request_id] = subscriber
 
     def _hold_partial(self) -> None:
-        """Count what there is of a frame against the budget, or read past it."""
+        """Count an incomplete frame against the budget; without room, skip and refuse it."""
         held = self._reader.held_bytes
         try:
             self._context.bodies.take(held, self._reader.size_max)
@@ -236,25 +233,25 @@ class FramedConnection(BinaryConnection):
         for subscriber in self._subscribers.values():
             subscriber.look_for_room()
         if self._is_read_paused:
-            self._have_turn()
+            self._flush_soon()
 
-    # ---- what goes
+    # ---- sending
 
     def _answer(self, answer: bytes) -> None:
-        """Send what an `AppendCall` ended with."""
+        """Send the answer of an `AppendCall`."""
         self._under_way -= 1
         if self._is_closing:
             return
         self._answers.append(answer)
         if self._under_way or self._is_read_paused:
-            self._have_turn()
+            self._flush_soon()
         else:
             self._flush()
             if not self._subscribers:
                 self._slot.rest()
 
     def push(self, frame: bytes) -> None:
-        """Send what nobody waits for, with what else goes soon."""
+        """Send a subscriber's frame, in one write with others that are ready soon."""
         if self._is_closing:
             return
         self._answers.append(frame)
@@ -262,25 +259,26 @@ class FramedConnection(BinaryConnection):
         if self._pushed_bytes >= WRITE_BUFFER_BYTES:
             self._flush()
         else:
-            self._have_turn()
+            self._flush_soon()
 
     def forget(self, request_id: int) -> None:
-        """A subscriber has ended by itself."""
+        """Drop a subscriber that has ended by itself."""
         self._subscribers.pop(request_id, None)
 
     @property
-    def is_choked(self) -> bool:
-        """The client does not take what was sent already."""
+    def is_congested(self) -> bool:
+        """Whether the write buffer is full because the client does not read."""
         return self._is_write_paused
 
-    def _have_turn(self) -> None:
-        """Soon: appends end many at a time, and one write for all costs as much as one for each."""
-        if not self._is_turn_due:
-            self._is_turn_due = True
-            asyncio.get_running_loop().call_soon(self._turn)
+    def _flush_soon(self) -> None:
+        """Schedule one flush: appends end many at a time, and a write costs the same for one or
+        all."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            asyncio.get_running_loop().call_soon(self._flush_and_work)
 
-    def _turn(self) -> None:
-        self._is_turn_due = False
+    def _flush_and_work(self) -> None:
+        self._is_flush_due = False
         if self._is_closing:
             return
         self._flush()
@@ -293,7 +291,7 @@ class FramedConnection(BinaryConnection):
             self._transport.write(answers[0] if len(answers) == 1 else b"".join(answers))
 
     def _end(self, problem: Problem) -> None:
-        """Say why, and close."""
+        """Send the problem and close."""
         self._flush()
         self._transport.write(problem_frame(self._context, 0, problem))
         self._is_closing = True
@@ -311,7 +309,7 @@ class FramedConnection(BinaryConnection):
 
 
 def _follow_head(payload: bytes) -> FollowHead:
-    """Raises Problem."""
+    """Decode and check the head of a FOLLOW. Raises Problem."""
     try:
         head = _follow_decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -2,11 +2,11 @@
 
     FOLLOW ──> catching up, a task of its own ──> live, fed with all others of its stream
                     ^        until the high watermark         │
-                    └──────── no credit, or choked ───────────┘
+                    └──────── no credit, or congested ────────┘
 
-A stream's feed is one task, however many follow: it waits once, reads once, and the same bytes go
-to all. The more there are, the longer it lets records gather before its next round. A subscriber
-that takes no more than it is given leaves the feed and reads for itself until it has caught up.
+A stream's feed is one task, however many subscribe: it waits once, reads once, and the same bytes
+go to all. The more there are, the longer it pauses between rounds. A subscriber without credit, or
+with a full write buffer, leaves the feed and reads for itself until it has caught up.
 """
 
 from __future__ import annotations
@@ -33,28 +33,28 @@ from .codec import FollowHead
 logger = logging.getLogger(__name__)
 
 ROUTE: Final = ("door", "FOLLOW")
-"""As the metrics name it."""
+"""The route's labels in the metrics."""
 PAGE_BYTES: Final = 256 * KiB
-"""Looked at and sent at a time."""
+"""Bytes read and sent at a time."""
 PAUSE_S_EACH: Final = 0.0003
-"""Between two rounds of a feed, for each subscriber."""
+"""Pause between two rounds of a feed, for each of its subscribers."""
 PAUSE_S_MAX: Final = 0.007
 _PAUSE_S_MIN: Final = 0.001
 _EVERYTHING: Final = ReadQuery(limit=INTEGER_MAX, max_bytes=INTEGER_MAX)
 
 
 class Outlet(Protocol):
-    """What a subscriber needs of its connection."""
+    """The part of a connection that a subscriber needs."""
 
     @property
-    def is_choked(self) -> bool:
-        """The client does not take what was sent already."""
+    def is_congested(self) -> bool:
+        """Whether the write buffer is full because the client does not read."""
 
     def push(self, frame: bytes) -> None:
-        """Send what nobody waits for, with what else goes soon."""
+        """Send a frame, in one write with others that are ready soon."""
 
     def forget(self, request_id: int) -> None:
-        """A subscriber has ended by itself."""
+        """Drop a subscriber that has ended by itself."""
 
 
 class Feeds:
@@ -63,7 +63,7 @@ class Feeds:
     def __init__(self, context: Context) -> None:
         self.context = context
         self._feeds: dict[str, _Feed] = {}
-        """By stream id."""
+        """Feeds by stream id."""
         self._subscribers: set[Subscriber] = set()
 
     def __len__(self) -> int:
@@ -72,7 +72,7 @@ class Feeds:
     def follow(
         self, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller
     ) -> Subscriber:
-        """Raises Problem `throttled` if too many reads are open."""
+        """Start a subscriber. Raises Problem `throttled` if too many reads are open."""
         self.context.check_stopping()
         is_open = len(self._subscribers) + len(self.context.polls)
         if is_open >= self.context.config.polls_max:
@@ -99,15 +99,15 @@ class Feeds:
         if self._feeds.get(feed.stream.id) is feed:
             del self._feeds[feed.stream.id]
 
-    def look_at_callers(self) -> None:
-        """Called now and then: end the reads of those whose tokens are no good any more."""
+    def check_tokens(self) -> None:
+        """End the subscribers whose tokens were revoked or have expired. Called periodically."""
         for subscriber in list(self._subscribers):
             end = self.context.end_of(subscriber.caller)
             if end is not None:
                 subscriber.fail(end)
 
     def stop(self) -> None:
-        """The node stops: its subscribers go on elsewhere."""
+        """End all subscribers with `shutting_down`, so that they go on at another node."""
         for subscriber in list(self._subscribers):
             subscriber.fail(Problem("shutting_down", "this node is stopping; ask another one"))
 
@@ -120,10 +120,10 @@ class Subscriber:
     ) -> None:
         self.caller = caller
         self.stream: StreamInfo
-        """As it was when the read began."""
+        """The stream as it was when the read began."""
         self.stream_id = ""
         self.offset = 0
-        """Everything before it was sent."""
+        """The next offset to send."""
         self._head = head
         self._feeds = feeds
         self._outlet = outlet
@@ -135,7 +135,7 @@ class Subscriber:
 
     @property
     def has_room(self) -> bool:
-        return self._credit > 0 and not self._outlet.is_choked and not self.caller.wait_s()
+        return self._credit > 0 and not self._outlet.is_congested and not self.caller.wait_s()
 
     def allow(self, credit: int) -> None:
         self._credit = min(self._credit + credit, frames.CREDIT_MAX)
@@ -156,7 +156,7 @@ class Subscriber:
         self._task = asyncio.get_running_loop().create_task(self._guarded_catching_up())
 
     def fail(self, error: Exception) -> None:
-        """Say why it ends, unless it has."""
+        """Send the error as a problem and end, unless the subscriber has ended already."""
         if self._is_over:
             return
         problem = problem_of(error, writes=False)
@@ -169,7 +169,7 @@ class Subscriber:
         self.end()
 
     def end(self) -> None:
-        """Nobody follows any more."""
+        """End the subscription without a word to the client."""
         self._is_over = True
         self._feeds.leave(self)
         if self._task is not asyncio.current_task():
@@ -198,7 +198,7 @@ class Subscriber:
 
     async def _greet(self) -> None:
         """Send the first page, which may be empty: it tells where the read begins."""
-        page = await self._look()
+        page = await self._read()
         self._feeds.context.traffic.count_answer(ROUTE, 200)
         self._send_page(page)
 
@@ -210,7 +210,7 @@ class Subscriber:
                     continue
                 self._room.clear()
                 await self._room.wait()
-            page = await self._look()
+            page = await self._read()
             if page.batches:
                 self._send_page(page)
             elif page.next_offset >= page.result.high_watermark and self._feeds.join(self):
@@ -218,7 +218,7 @@ class Subscriber:
             del page  # not to hold it while there is no room
             await asyncio.sleep(0)
 
-    async def _look(self) -> Page:
+    async def _read(self) -> Page:
         context = self._feeds.context
         page = await read_page(
             context,
@@ -238,7 +238,7 @@ class Subscriber:
 
 
 class _Feed:
-    """The subscribers of one stream that have all of it but what the next round brings."""
+    """The subscribers of one stream that have caught up, and the task that feeds them."""
 
     def __init__(self, feeds: Feeds, first: Subscriber) -> None:
         self.stream = first.stream
@@ -255,7 +255,7 @@ class _Feed:
         return True
 
     def leave(self, subscriber: Subscriber) -> bool:
-        """True if that was the last one: the feed has ended."""
+        """Remove a subscriber; return True if it was the last one, which ends the feed."""
         if subscriber not in self._subscribers:
             return False
         self._subscribers.discard(subscriber)

@@ -1,4 +1,4 @@
-"""Answers over HTTP: their form, the headers that all of them carry, and their delivery."""
+"""HTTP answers: their encoding, the headers that all carry, and their delivery."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from ..requests.admission.access import STRANGER
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, TABLE, Problem, describe
 from .bodies import BATCHES, JSON, MSGPACK
-from .browsers import let_read
+from .browsers import allow_origin
 from .request import Request
 
 PROBLEM: Final = "application/problem+json"
 WRITE_TIMEOUT_S: Final = 60.0
-"""A client that takes longer to receive what is written is given up."""
+"""Longest wait for a client to receive a write; then its connection is aborted."""
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -33,7 +33,7 @@ def answer(request: Request, body: object, status: int = 200) -> web.Response:
 
 
 def encoded(request: Request, part: object) -> msgspec.Raw:
-    """Return a part of what is answered later, in the form that the client prefers."""
+    """Encode one part of a later answer, in the format that the client prefers."""
     return msgspec.Raw((_to_msgpack if prefers_msgpack(request) else _to_json)(part))
 
 
@@ -55,11 +55,10 @@ def problem_response(problem: Problem, request_id: str) -> web.Response:
 def stamp(
     context: Context, response: web.StreamResponse, request_id: str, *, is_known: bool
 ) -> None:
-    """Say who served this, and how far it is; what another node said already stays. Who is not
-    known hears as much as from a node that has just started.
+    """Add the headers that say which node answered and how far it is.
 
-    Browsers are told that no page may show the answer as its own, or take it for another type; and
-    all caches on the way that they may not keep it, since a kept answer would be an old one.
+    Those of a forwarded answer stay. An unauthenticated client learns only the node's id. Further
+    headers forbid framing, type sniffing and caching: a cached answer would be stale.
     """
     headers = response.headers
     headers.setdefault("Cache-Control", "no-store")
@@ -77,8 +76,8 @@ def stamp(
     headers["Cute-Index"] = str(replica.status.applied_index if replica else 0)
 
 
-def put_marks(request: Request, response: web.StreamResponse) -> None:
-    """Put into an answer's headers what all answers say; called once, before they are sent."""
+def add_headers(request: Request, response: web.StreamResponse) -> None:
+    """Add the headers that all answers carry, and charge the quota. Called once, before sending."""
     caller, context, stream = request.caller, request.context, request.names.get("stream")
     if isinstance(response, web.Response) and isinstance(response.body, bytes):
         caller.charge(len(response.body))
@@ -87,12 +86,12 @@ def put_marks(request: Request, response: web.StreamResponse) -> None:
         count = context.replica.reads.partition_count(stream)
         if count > 1:
             response.headers["Cute-Partitions"] = str(count)
-    let_read(request, response)
+    allow_origin(request, response)
 
 
 @asynccontextmanager
 async def delivering(request: Request) -> AsyncIterator[None]:
-    """Write in here: raises ConnectionResetError, and cuts the client off, if it takes too long."""
+    """Bound the time of the writes inside; on timeout abort and raise ConnectionResetError."""
     slot = request.slot
     slot.rest()
     try:
@@ -106,16 +105,16 @@ async def delivering(request: Request) -> AsyncIterator[None]:
 
 
 async def begin(request: Request, response: web.StreamResponse) -> None:
-    """Send the headers of an answer whose body follows piece by piece, or raise as `delivering`."""
-    put_marks(request, response)
+    """Send the headers of a streamed answer. Raises as `delivering` does."""
+    add_headers(request, response)
     async with delivering(request):
         await response.prepare(request)
 
 
 async def deliver(request: Request, response: web.Response) -> None:
-    """Return when the client has the answer, or raise as `delivering` does.
+    """Send a whole answer, then free its body. Raises as `delivering` does.
 
-    aiohttp holds on to a response until the connection's next one; the body is not to stay so long.
+    aiohttp keeps a response until the connection's next one, which is too long for a large body.
     """
     await begin(request, response)
     async with delivering(request):
@@ -124,7 +123,7 @@ async def deliver(request: Request, response: web.Response) -> None:
 
 
 def prefers_msgpack(request: Request) -> bool:
-    """Whether `Accept` names msgpack, and JSON at most as an equal."""
+    """Return whether `Accept` weighs msgpack at least as high as JSON."""
     accept = request.headers.get("Accept")
     if accept is None or MSGPACK not in accept:
         return False
@@ -133,7 +132,7 @@ def prefers_msgpack(request: Request) -> bool:
 
 
 def prefers_batches(request: Request) -> bool:
-    """Whether `Accept` names stored batches, and JSON and msgpack at most as equals."""
+    """Return whether `Accept` weighs stored batches at least as high as JSON and msgpack."""
     accept = request.headers.get("Accept")
     if accept is None or BATCHES not in accept.lower():
         return False

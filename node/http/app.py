@@ -1,4 +1,4 @@
-"""What happens around every request over HTTP, and what all of them share."""
+"""The HTTP application: routing, admission, errors and metrics around every request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of
 from ..requests.queries import INTEGER_MAX
 from ..requests.reads.freshness import caller_of
-from .answers import problem_response, put_marks
+from .answers import add_headers, problem_response
 from .bodies import forget_body
 from .browsers import Browsers, is_preflight
 from .connection import HEAD_BYTES_MAX
@@ -30,14 +30,14 @@ from .routes import PAGES, ROUTES, Route
 
 logger = logging.getLogger(__name__)
 
-_WATCHED: Final = ("/livez", "/readyz", "/metrics")
-"""These answer also while the node stops."""
+_PROBES: Final = ("/livez", "/readyz", "/metrics")
+"""Paths that are answered even while the node stops."""
 _CLOSE_S: Final = 1.0
-"""What requests under way get when the server closes."""
+"""Time that requests under way get when the server closes."""
 
 
 class App:
-    """Answers requests while the node runs. Made on the event loop."""
+    """The HTTP server of a node. Must be made on the event loop."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -46,7 +46,7 @@ class App:
         self._forwarder = Forwarder()
         self._history = History(context)
         self._keeping = asyncio.create_task(self._history.run())
-        self.server = web.Server(self._answer, request_factory=self._request)  # type: ignore[arg-type]  # it gets what that makes
+        self.server = web.Server(self._answer, request_factory=self._request)  # type: ignore[arg-type]  # it takes our Request
 
     async def close(self) -> None:
         self.server.pre_shutdown()
@@ -65,7 +65,7 @@ class App:
         return request
 
     async def _answer(self, request: Request) -> web.StreamResponse:
-        """Answer it, also if it fails; measure it, and give back what its body took."""
+        """Answer a request, also if it fails; measure it, and give back its share of the budget."""
         context, slot = self._context, request.slot
         began = time.perf_counter()
         status: int | None = None
@@ -79,7 +79,7 @@ class App:
                     raise ConnectionResetError("the client has gone") from error
                 response = _failure(request, error)
             if not response.prepared:
-                put_marks(request, response)
+                add_headers(request, response)
             status = response.status
             return response
         finally:
@@ -102,13 +102,13 @@ class App:
         if request.slot.is_surplus:
             raise Problem("throttled", f"{context.connections} connections are open already")
         self._browsers.check(request)
-        is_watched = request.address in _WATCHED
-        if not is_watched:
+        is_probe = request.address in _PROBES
+        if not is_probe:
             context.check_stopping()
         if is_preflight(request):
             return web.Response(status=204)
         await _identify(request, is_open=route is not None and route.needs is None)
-        if not is_watched and request.caller is not STRANGER:
+        if not is_probe and request.caller is not STRANGER:
             context.check_session(headers.get("Cute-Cluster"))
         request.caller.admit()
         if route is None:
@@ -117,7 +117,7 @@ class App:
 
 
 def _by_address() -> Mapping[re.Pattern[str], Mapping[str, Route]]:
-    """Return all routes by the paths that they take, and by method."""
+    """Return all routes by path pattern and method."""
     found: dict[re.Pattern[str], dict[str, Route]] = defaultdict(dict)
     for route in (*ROUTES, *PAGES):
         # The files of the page lie in folders.
@@ -131,7 +131,7 @@ _ROUTES: Final = _by_address()
 
 @lru_cache(256)
 def _at(path: str) -> tuple[Mapping[str, Route], Mapping[str, str]]:
-    """Return what is at this path, by method, and the names in it."""
+    """Return the routes at this path by method, and its path parameters."""
     for pattern, routes in _ROUTES.items():
         if found := pattern.fullmatch(path):
             names = found.groupdict().items()
@@ -153,7 +153,7 @@ def _nothing_here(request: Request, routes: Mapping[str, Route]) -> Problem:
 
 
 async def _identify(request: Request, *, is_open: bool) -> None:
-    """Note who asks. Raises Problem `unauthenticated` if that is nobody who may ask here."""
+    """Set `request.caller`. Raises Problem `unauthenticated`, unless the route `is_open`."""
     if request.context.access.is_open:
         request.caller = ANYBODY
         return
@@ -177,7 +177,7 @@ def _failure(request: Request, error: Exception) -> web.Response:
 
 
 def _has_much_left(request: Request) -> bool:
-    """Whether the client has a body to send that is not worth waiting for, or may not come."""
+    """Return whether the unread body is too large to wait for, or may never come."""
     if request.content.is_eof():
         return False
     return "Expect" in request.headers or (request.content_length or INTEGER_MAX) > HEAD_BYTES_MAX

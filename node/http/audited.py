@@ -1,4 +1,4 @@
-"""Administrative acts over HTTP, and those that were refused: `audit.py` notes them."""
+"""Auditing of administrative acts over HTTP, refused ones included; `audit.py` records them."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from .request import Request
 _PATH_MAX: Final = 500
 _NOTED: Final = 204
 _REFUSAL_S: Final = 1.0
-"""What the leader gets to refuse something."""
+"""Timeout for a refusal that is forwarded to the leader."""
 
 
 async def audited(
@@ -31,8 +31,9 @@ async def audited(
     *,
     noted_first: bool,
 ) -> web.StreamResponse:
-    """Have `handle` answer, and note what came of it. An answer with a status that is not in `acts`
-    changed nothing.
+    """Answer with `handle`, and record the outcome in `_audit`.
+
+    An answer whose status is not in `acts` changed nothing, and is not recorded.
     """
     if request.context.access.is_open:
         return await handle()
@@ -53,8 +54,9 @@ async def audited(
 async def copied(
     request: Request, handle: Callable[[], Awaitable[web.StreamResponse]]
 ) -> web.StreamResponse:
-    """Have `handle` send data as it lies on this node's disk, once the leader has noted that
-    somebody begins to copy it. A copy takes many requests, and has one note.
+    """Let `handle` send raw data from this node's disk, once the leader has recorded the copy.
+
+    A copy takes many requests and gets one audit record.
     """
     context, who = request.context, request.caller.name
     if context.access.is_open:
@@ -78,8 +80,9 @@ async def _note_copy(request: Request, _query: WriteQuery) -> web.StreamResponse
 
 
 async def refused(request: Request, problem: Problem) -> web.StreamResponse:
-    """Refuse an act for want of rights. Now and then a follower has the leader refuse it, which can
-    note that.
+    """Refuse an act for lack of rights.
+
+    Only the leader can record that, so a follower forwards such a request, at a limited rate.
     """
     context = request.context
     if context.access.is_open:
@@ -121,5 +124,5 @@ async def _note(request: Request, body: object, outcome: str, *, has_begun: bool
 
 
 def _kind(request: Request, code: str) -> str:
-    """Return what is the same for all names in a path: who tries many is noted no more often."""
+    """Return the key that rate-limits refusals: the route's template, whatever names are tried."""
     return f"{request.method} {request.address} {code}"

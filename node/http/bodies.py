@@ -3,7 +3,7 @@
 - A body counts against the node's budget byte by byte as it arrives, until its request is answered.
 - A `Content-Encoding` is refused: 8 KB can unpack to 256 MB.
 - Decoding takes memory by a body's size: nothing is decoded without a type but small bodies that
-  were refused, to say what came. An empty list takes 70 bytes of memory for each of its own.
+  were refused, to say what came. An empty list takes 70 bytes of memory for each byte sent.
 - Strict: unknown fields, values of another type, `NaN`, two values under one name are refused.
 """
 
@@ -28,10 +28,10 @@ JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"
 BATCHES: Final = "application/vnd.cute.batch"
 BODY_TIMEOUT_S: Final = 30.0
-"""A body that takes longer to arrive is given up."""
+"""Longest wait for a body to arrive."""
 _FORM: Final = "application/x-www-form-urlencoded"
 SHOWN_BYTES_MAX: Final = 64 * 1024
-"""Of a larger body that was refused no value is shown."""
+"""Largest refused body whose values are quoted in the problem."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 _Type = TypeVar("_Type")
@@ -39,13 +39,13 @@ _Type = TypeVar("_Type")
 
 @dataclass(frozen=True, slots=True)
 class Form(Generic[T]):
-    """What a body may be."""
+    """The types that a body may have, by encoding."""
 
     json: type[T]
     msgpack: type[T] | None = None
-    """None: the same. Keys and values of records are text in JSON, and bytes here."""
+    """The type for msgpack, where keys and values of records are bytes; None: as for JSON."""
     takes_batches: bool = False
-    """Or a batch as it is stored, which its client has packed."""
+    """Whether the body may also be a stored batch that the client has packed."""
 
 
 async def read_body(request: Request) -> bytes:
@@ -57,7 +57,7 @@ async def read_body(request: Request) -> bytes:
     if request.body is None:
         _check_headers(request)
         try:
-            # What is small came with the head: nobody waits for it.
+            # A small body came with the head, and needs no timer.
             is_here = request.content.is_eof()
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
@@ -67,7 +67,7 @@ async def read_body(request: Request) -> bytes:
 
 
 def forget_body(request: Request) -> None:
-    """The request is answered; aiohttp holds on to it until the connection's next one."""
+    """Free an answered request's body; aiohttp keeps the request until the next one comes."""
     request.body = None
     request.context.bodies.give_back(request.body_bytes_taken)
 
@@ -95,7 +95,7 @@ async def _wait_for_rest(request: Request) -> bytes:
     except TimeoutError as error:
         raise invalid("body", f"did not arrive within {BODY_TIMEOUT_S:.0f} s") from error
     request.slot.heard()
-    request.context.access.check_good(request.caller)  # who sends slowly may have lost it
+    request.context.access.check_good(request.caller)  # the token may have ended meanwhile
     return body
 
 
@@ -190,7 +190,7 @@ def _untyped(raw: bytes, is_json: bool) -> Any:
 
 
 def _refuse_duplicates(raw: bytes, value: msgspec.Struct, is_json: bool) -> None:
-    """Refuse two values under one name: which of them is meant, readers disagree on.
+    """Refuse two values under one name: parsers disagree on which one counts.
 
     msgspec keeps the last and says nothing. So compare with `value` encoded again, which has each
     name once: a name more is two quotes more in JSON, and some bytes more in msgpack. Only if there

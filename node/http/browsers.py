@@ -1,15 +1,16 @@
-"""Requests that a browser sends for a web page: only a node's own pages may ask it.
+"""Checks on requests from browsers: only the cluster's own pages may ask a node.
 
-A browser runs everybody's pages inside its user's network, where a node may answer whoever reaches
-it. Headers that no page can take away give them away:
+A browser runs anybody's pages inside its user's network, where a node may answer whoever reaches
+it. Two headers that no page can remove identify such requests.
 
-- `Host` has the name in the page's own address. Its owner can have it lead to this node once the
-  page is loaded (DNS rebinding), and the browser then takes both for one site. So a browser may ask
-  by an address or a name that the settings have; programs by any name that leads here.
-- `Sec-Fetch-Site` says whether the page is of the same origin. Browsers that do not know it, and
-  all when they talk to another machine without TLS, send `Origin` with whatever may write.
+`Host` has the name in the page's own address. Its owner can point that name at this node once the
+page is loaded (DNS rebinding), and the browser then takes both for one site. So a browser must use
+an IP address or a name from the settings; programs may use any name.
 
-A node's own page may ask the other nodes of the cluster, too: it goes on when its node is gone.
+`Sec-Fetch-Site` says whether the page has the same origin. Browsers that lack it, and all browsers
+on a remote connection without TLS, send `Origin` with every request that may write.
+
+A node's own page may ask the cluster's other nodes too, so that it survives the loss of its node.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from .request import Request
 
 
 class Browsers:
-    """Knows the names of one node."""
+    """The check of browsers' requests against one node's host names."""
 
     def __init__(self, context: Context) -> None:
         config = context.config
@@ -40,7 +41,7 @@ class Browsers:
         return self._context.config.http_hosts
 
     def check(self, request: Request) -> None:
-        """Raises Problem `forbidden` if a page of somebody else asks."""
+        """Raise Problem `forbidden` if the request comes from a foreign web page."""
         headers = request.headers
         host = headers.get("Host", "")
         if not self._is_own(host) and _is_of_browser(headers):
@@ -49,7 +50,8 @@ class Browsers:
             self._check_page(request, host)
 
     def _is_own(self, host: str) -> bool:
-        """A name without a dot is of the local network: no stranger can have it lead here."""
+        """Return whether `host` names this node. A name without a dot is local: nobody can rebind
+        it."""
         name = host.partition(":")[0].rstrip(".").lower()
         is_known = name in self._names or name in self._added
         return "." not in name or is_known or is_address(name)
@@ -61,14 +63,16 @@ class Browsers:
         if is_own or _is_link(request):
             return
         if _name(origin) in self._added or _plain(origin) in _plain_origins(request):
-            request.guest = origin
+            request.allowed_origin = origin
             return
         raise _refusal(f"a web page of another site ({origin[:200] or site}) may not ask this node")
 
 
 def _is_of_browser(headers: Mapping[str, str]) -> bool:
-    """Pages can change `User-Agent` in some browsers, and the language in all. None can leave the
-    language away, nor send a header that begins with `Sec-`.
+    """Return whether the headers are a browser's.
+
+    Pages can change `User-Agent` in some browsers, and the language in all. None can omit the
+    language, nor send a header that begins with `Sec-`.
     """
     agent = headers.get("User-Agent", "")
     if "Origin" in headers or "Sec-Fetch-Site" in headers:
@@ -84,11 +88,11 @@ _MAY_READ: Final = (
 )
 _MAY_SEND: Final = "Authorization, Content-Type"
 _OWN: Final = ("same-origin", "none")
-"""A page of this node, or the user, who typed the address."""
+"""Values of `Sec-Fetch-Site` for a page of this node, and for an address that the user typed."""
 
 
 def origins_of_nodes(context: Context) -> set[str]:
-    """Return where pages of this cluster come from, as far as it is known here."""
+    """Return the origins of the cluster's own pages, as far as this node knows them."""
     replica = context.replica
     nodes = [] if replica is None else replica.status.cluster().nodes
     urls = {context.config.http_url, *(node.http for node in nodes if node.http)}
@@ -96,14 +100,14 @@ def origins_of_nodes(context: Context) -> set[str]:
 
 
 def is_preflight(request: Request) -> bool:
-    """Does a browser ask whether a page of another node may send a request?"""
-    return request.guest is not None and request.method == "OPTIONS"
+    """Return whether this is a CORS preflight from the page of another node."""
+    return request.allowed_origin is not None and request.method == "OPTIONS"
 
 
-def let_read(request: Request, response: web.StreamResponse) -> None:
-    """Tell the browser that the page of another node may have the answer, and ask again."""
-    if request.guest is not None:
-        response.headers["Access-Control-Allow-Origin"] = request.guest
+def allow_origin(request: Request, response: web.StreamResponse) -> None:
+    """Add the CORS headers that let the page of another node read the answer."""
+    if request.allowed_origin is not None:
+        response.headers["Access-Control-Allow-Origin"] = request.allowed_origin
         response.headers["Access-Control-Expose-Headers"] = _MAY_READ
         response.headers["Access-Control-Allow-Headers"] = _MAY_SEND
         response.headers["Access-Control-Allow-Methods"] = "GET, POST, PUT, PATCH, DELETE"
@@ -116,13 +120,13 @@ def _plain_origins(request: Request) -> set[str]:
 
 
 def _plain(origin: str) -> str:
-    """People write `localhost` where nodes say `127.0.0.1`."""
+    """Return the origin with a loopback host as `localhost`, which people type for `127.0.0.1`."""
     name = _name(origin)
     return origin.replace(name, "localhost", 1) if name and is_loopback(name) else origin
 
 
 def _is_link(request: Request) -> bool:
-    """Somebody follows a link to here: the other page does not get to see the answer."""
+    """Return whether the user follows a link here; the linking page never sees the answer."""
     return request.method == "GET" and request.headers.get("Sec-Fetch-Dest") == "document"
 
 

@@ -1,6 +1,6 @@
-"""A client's connection that speaks HTTP, or something that no protocol here knows.
+"""A client's connection that speaks HTTP, or no protocol that a node knows.
 
-aiohttp answers malformed requests before any handler runs, in plain text; here they get a problem
+aiohttp answers malformed requests in plain text, before any handler runs; here they get a problem
 like all others.
 """
 
@@ -20,13 +20,12 @@ from .answers import problem_response, stamp
 
 KEEPALIVE_TIMEOUT_S: Final = 75.0
 HEAD_BYTES_MAX: Final = 64 * KiB
-"""A request's first line and headers. aiohttp has limits for each of them, which make a MiB."""
+"""Limit of a request's first line and headers together; aiohttp's own limits add up to a MiB."""
 PIPELINED_MAX: Final = 2
-"""With so many requests behind the one at work no more is read until all of them are begun. With
-aiohttp's 32 each connection could have a MiB of bodies waiting.
-"""
+"""Pipelined requests at which reading pauses until all have begun. With aiohttp's 32, each
+connection could have a MiB of bodies waiting."""
 LINGER_S: Final = 1.0
-"""So long a client that is refused may go on to send its body, to be free to read why."""
+"""Time that a refused client may go on sending its body, so that it gets to read the refusal."""
 
 
 class HttpConnection(web.RequestHandler):
@@ -51,11 +50,11 @@ class HttpConnection(web.RequestHandler):
         self._max_msg_queue_size, self._msg_queue_resume_size = PIPELINED_MAX, 0
         self._context = context
         self._unasked_bytes = 0
-        """Of a head that is not whole yet, or of a body whose request is answered."""
+        """Bytes received of an incomplete head, or of a body whose request is already answered."""
         self.slot = slot
 
     def data_received(self, data: bytes) -> None:
-        """Bound what aiohttp does not: all of a head, and what follows a refusal."""
+        """Bound what aiohttp does not: the size of a head, and the bytes that follow a refusal."""
         super().data_received(data)
         if self._waiter is not None and not self._waiter.done():
             self._unasked_bytes += len(data)
@@ -82,7 +81,7 @@ class HttpConnection(web.RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> web.StreamResponse:
-        """Answer what is no HTTP, or what escaped every handler; the connection closes."""
+        """Answer a malformed request, or an error that escaped every handler, and close."""
         if exc is not None:
             exc.__traceback__ = None  # it would keep what came until garbage is collected
         if isinstance(exc, ConnectionError):

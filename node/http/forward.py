@@ -1,10 +1,9 @@
-"""Forwarding: what needs the leader is handled here if this node leads, else passed on to it.
+"""Forwarding: a request that needs the leader is handled here if this node leads, else sent on.
 
-The bytes of the body are passed on as they came. A request is passed on once: `Cute-Forwarded` says
-so, and a node that does not lead refuses such a request. What fails before the leader was connected
-is refused and tried once more; what fails later may have been written. Nobody waits for a leader
-that leads no more: it may be frozen, and whoever asked can repeat at the new one what may be
-repeated.
+The body is forwarded unchanged. A request is forwarded only once: `Cute-Forwarded` marks it, and a
+node that does not lead refuses it. A failure before the leader is connected is retried once; after
+a later failure the request may have been written. The wait for a deposed leader ends early: it may
+be frozen, and the client can repeat an idempotent request at the new one.
 """
 
 from __future__ import annotations
@@ -39,14 +38,14 @@ FORWARDED: Final = "Cute-Forwarded"
 LEADER_WAIT_S: Final = 1.0
 """Longest wait for a leader; an election takes about as long."""
 DEPOSED_S: Final = 0.2
-"""What a leader gets to answer in once another one leads: one that hands over answers well."""
+"""Time that a deposed leader has left to answer; one that hands over leadership does so in time."""
 _POLL_S: Final = 0.02
-_LOOK_S: Final = 0.1
-"""So often it is looked who leads, while requests wait for a leader's answer."""
-_SHOW_HERE_S: Final = 0.2
+_WATCH_S: Final = 0.1
+"""Interval of the check for a new leader, while requests wait for the leader's answer."""
+_APPLIED_S: Final = 0.2
 _CONNECT_TIMEOUT_S: Final = 1.0
 _MARGIN_S: Final = 1.0
-"""The leader gets its own timeout, and this for the way."""
+"""Time for the network, added to the request's own timeout."""
 _CONNECTIONS_MAX: Final = 1024
 _PIECE_BYTES: Final = 64 * KiB
 _PASSED_ON: Final = (
@@ -71,7 +70,7 @@ class NotConnected(Exception):
 
 
 class NotTaken(Exception):
-    """The node asked does not lead any more, and did nothing."""
+    """The node that was asked has lost leadership, and did nothing."""
 
     def __init__(self, asked: str | None) -> None:
         super().__init__(f"{asked} does not lead")
@@ -85,7 +84,7 @@ class AnswerLost(Exception):
 async def _one_attempt(
     request: aiohttp.ClientRequest, send: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
-    """Tell what was sent from what was not, and keep aiohttp from sending a PUT or DELETE twice."""
+    """Send once, and raise NotConnected or AnswerLost: aiohttp would repeat a PUT or DELETE."""
     try:
         return await send(request)
     except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
@@ -95,10 +94,10 @@ async def _one_attempt(
 
 
 class Forwarder:
-    """Connections to the other nodes, kept open between requests. Made on the event loop."""
+    """Connections to other nodes, kept open between requests. Must be made on the event loop."""
 
     def __init__(self) -> None:
-        self._patience = _Patience()
+        self._leader_watch = _LeaderWatch()
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=_CONNECTIONS_MAX),
             middlewares=(_one_attempt,),
@@ -107,20 +106,20 @@ class Forwarder:
         )
 
     async def close(self) -> None:
-        self._patience.close()
+        self._leader_watch.close()
         await self._session.close()
 
     async def send(
         self, request: Request, base_url: str, term: int, timeout_s: float
     ) -> web.Response:
-        """Pass the request on to the node at `base_url`, which led in `term`; return its answer.
+        """Forward the request to the node at `base_url`, which led in `term`; return its answer.
 
-        Raises NotConnected; AnswerLost, also when that node leads no more.
+        Raises NotConnected; AnswerLost, also when that node is deposed.
         """
         body = await read_body(request)
         replica = request.context.live_replica()
         try:
-            async with self._patience.until_deposed(replica, term):
+            async with self._leader_watch.until_deposed(replica, term):
                 return await self._send(request, body, base_url, timeout_s)
         except TimeoutError as error:
             raise AnswerLost("another node leads now") from error
@@ -152,8 +151,8 @@ class Forwarder:
         return web.Response(status=reply.status, body=content or None, headers=back)
 
 
-class _Patience:
-    """Ends the wait for a leader's answer, by TimeoutError, when there is one of a newer term."""
+class _LeaderWatch:
+    """A watch that ends waits for a leader's answer, by TimeoutError, once it is deposed."""
 
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Timeout, tuple[Replica, int]] = {}
@@ -164,23 +163,23 @@ class _Patience:
         async with asyncio.Timeout(None) as timeout:
             self._waiting[timeout] = (replica, term)
             if self._timer is None:
-                self._look_later()
+                self._check_later()
             try:
                 yield
             finally:
                 self._waiting.pop(timeout, None)
 
-    def _look_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+    def _check_later(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(_WATCH_S, self._check)
 
-    def _look(self) -> None:
+    def _check(self) -> None:
         self._timer = None
         for timeout, (replica, term) in list(self._waiting.items()):
             if replica.status.leader_id is not None and replica.status.term > term:
                 del self._waiting[timeout]
                 timeout.reschedule(_now() + DEPOSED_S)
         if self._waiting:
-            self._look_later()
+            self._check_later()
 
     def close(self) -> None:
         if self._timer is not None:
@@ -188,21 +187,22 @@ class _Patience:
 
 
 def _trust(request: Request) -> ssl.SSLContext:
-    """Return whom to trust: the nodes' own CA alone, if they have one."""
+    """Return the TLS context for other nodes: it trusts only their own CA, if they have one."""
     certificates = request.context.certificates
     return _system_trust() if certificates is None else certificates.current.to_http
 
 
 @cache
 def _system_trust() -> ssl.SSLContext:
-    """The system's certificates, for nodes behind a TLS proxy; aiohttp's own context has none in a
-    process started by `cute node`.
+    """Return a context with the system's CAs, for nodes behind a TLS proxy.
+
+    aiohttp's own context has none in a process started by `cute node`.
     """
     return ssl.create_default_context()
 
 
 def _payload(body: bytes) -> bytes | io.BytesIO | None:
-    """Return what aiohttp sends in one go if it is small, and piece by piece if it is large."""
+    """Return the body for aiohttp: bytes if it is small, else a file to send in pieces."""
     if not body:
         return None
     return body if len(body) <= _PIECE_BYTES else io.BytesIO(body)
@@ -211,7 +211,7 @@ def _payload(body: bytes) -> bytes | io.BytesIO | None:
 async def on_leader(
     request: Request, query: WriteQuery, handler: LeaderHandler
 ) -> web.StreamResponse:
-    """Have `handler` answer if this node leads, else the leader."""
+    """Answer with `handler` if this node leads, else forward to the leader."""
     if request.context.replica is None:
         await started(request.context)
     attempt = _Attempt(request, query, handler)
@@ -271,18 +271,18 @@ class _Attempt:
             ) from error
         if _is_not_taken(answer):
             raise NotTaken(asked)
-        await self._show_here(answer)
+        await self._wait_applied(answer)
         return answer
 
-    async def _show_here(self, answer: web.Response) -> None:
-        """Wait a moment until this node shows the write: who wrote here will read here."""
+    async def _wait_applied(self, answer: web.Response) -> None:
+        """Wait briefly until this node has applied the write, so its client can read it here."""
         if answer.status < 300 and "Cute-Index" in answer.headers:
             with contextlib.suppress(NotCaughtUp):
                 index = int(answer.headers["Cute-Index"])
-                await self._replica.reads.wait_applied(index, timeout_s=_SHOW_HERE_S)
+                await self._replica.reads.wait_applied(index, timeout_s=_APPLIED_S)
 
     async def _find_leader(self, failed: str | None) -> None:
-        """Return once somebody other than `failed` leads; at the deadline raise `no_leader`."""
+        """Return once a node other than `failed` leads; at the deadline raise `no_leader`."""
         replica = self._replica
         while not replica.status.is_leader:
             if (
@@ -306,7 +306,7 @@ class _Attempt:
 
 
 def _is_not_taken(answer: web.Response) -> bool:
-    """Did the node refuse because it does not lead? Leadership moved meanwhile."""
+    """Return whether the node refused the request because it has lost leadership."""
     if answer.status != 503 or not isinstance(answer.body, bytes):
         return False
     try:

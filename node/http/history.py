@@ -1,4 +1,4 @@
-"""The last half hour of this node, for whoever looks at it only now: a few figures every 2 s."""
+"""The last half hour of this node, sampled every 2 s, for a page that has just been opened."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ _COUNT: Final = 900
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """What happened since the one before."""
+    """Figures for the time since the previous sample."""
 
     at: int
-    """When it ended, ms since the epoch."""
+    """End of the sample, ms since the Unix epoch."""
     records_per_s: float
-    """Applied here: every node that has caught up tells the same."""
+    """Records applied a second; the same on every node that has caught up."""
     append_p50_ms: float | None
-    """Of appends that clients sent to this node; None if there were none."""
+    """Median time of the appends that clients sent to this node, in ms; null without any."""
     append_p99_ms: float | None
-    """The slowest hundredth took longer."""
+    """99th percentile of the time of appends sent to this node, in ms."""
     fsync_p99_ms: float | None
-    """The same of writes of the log with their fsync."""
+    """99th percentile of the time of log writes with their fsync, in ms."""
 
 
 class History:
@@ -39,7 +39,7 @@ class History:
         self._seen_at = 0.0
 
     def since(self, moment: int) -> list[Sample]:
-        """Return the samples after `moment`, ms since the epoch."""
+        """Return the samples after `moment`, ms since the Unix epoch."""
         return [sample for sample in self._samples if sample.at > moment]
 
     async def run(self) -> None:

@@ -1,6 +1,7 @@
-"""Where a request came from at first, when another node has passed it on.
+"""The client's address in a forwarded request.
 
-That node says so in a header, and signs it with the root token: clients could say anything.
+The forwarding node puts it into a header and signs it with the root token, since clients could
+claim any address.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ ORIGIN: Final = "Cute-Origin"
 
 
 def origin_of(request: Request) -> str:
-    """Return the client's address, or that of whatever stands between it and the nodes."""
+    """Return the address of the client, or of the proxy between it and the nodes."""
     address, _, signature = request.headers.get(ORIGIN, "").partition(" ")
     if is_address(address) and request.context.access.has_signed(
         _told(request, address), signature
@@ -24,7 +25,7 @@ def origin_of(request: Request) -> str:
 
 
 def signed_origin(request: Request) -> str:
-    """Return the header for the node to which the request is passed on."""
+    """Return the value of `Cute-Origin` for forwarding this request."""
     address = origin_of(request)
     return f"{address} {request.context.access.sign(_told(request, address))}"
 

@@ -1,4 +1,4 @@
-"""What handlers need of a request: its node, its parameters, how new an answer it wants."""
+"""A request as handlers need it: its node, its parameters, and the freshness that it asks for."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Q = TypeVar("Q", bound=Query)
 
 
 class Forwarding(Protocol):
-    """What passes a request on to another node: `forward.py`."""
+    """A sender of requests to other nodes; `forward.py` implements it."""
 
     async def send(
         self, request: Request, base_url: str, term: int, timeout_s: float
@@ -37,30 +37,31 @@ class Forwarding(Protocol):
 
 
 class Request(web.BaseRequest):
-    """A request over HTTP: as aiohttp has it, and what the node knows of it by now."""
+    """aiohttp's request, with what the node has found out about it so far."""
 
     context: Context
     slot: ConnectionSlot
-    """Its connection's."""
+    """The slot of the request's connection."""
     forwarder: Forwarding
     history: History
     id: str = ""
     address: str | None = None
-    """As `routes.py` writes it; None if there is nothing at this path."""
+    """The route's path template from `routes.py`; None if no route matches."""
     names: Mapping[str, str] = {}
-    """Those in its path."""
+    """Path parameters by name."""
     parameters: Mapping[str, str] = {}
-    """Texts as they came, once `read_query` has run; bytes that are no UTF-8 are surrogates."""
+    """Query parameters as text, once `read_query` has run; bytes that are no UTF-8 are surrogates.
+    """
     caller: Caller = STRANGER
-    """Who asks, as their token says."""
-    guest: str | None = None
-    """Origin of the page that asks, if it came from another node."""
+    """The caller that the token identifies."""
+    allowed_origin: str | None = None
+    """Origin of the requesting page, if another node of the cluster served it."""
     body: bytes | None = None
-    """None: not read yet."""
+    """The body; None until it is read."""
     body_bytes_taken: int = 0
-    """What the body holds of the node's budget."""
+    """Bytes of the node's body budget that the request holds."""
     has_waited: bool = False
-    """For something to happen."""
+    """Whether the request was a long poll, which the latency metrics leave out."""
 
 
 def partitions_of(request: Request, stream: str) -> list[str] | UnsetType:
@@ -74,15 +75,14 @@ def partitions_of(request: Request, stream: str) -> list[str] | UnsetType:
 
 _PARAMETERS_MAX: Final = 100
 _INLINE_CHARS_MAX: Final = 64 * KiB
-"""Longer parameters are taken apart on a thread: escaped bytes take a second for some megabytes."""
+"""Longest query parsed on the event loop; some megabytes of escaped bytes take a second."""
 
 
 async def read_query(request: Request, wanted: type[Q]) -> Q:
     """Return the request's parameters; raises Problem `invalid_request`.
 
-    Those of a QUERY, which is a GET that needs more room, are in its body, too.
-    `Cute-Stream-Id` says what `stream_id` does: older nodes pass over a header that they do not
-    know.
+    A QUERY, which is a GET with more room, has parameters in its body too. The header
+    `Cute-Stream-Id` means the same as `stream_id`; older nodes ignore it instead of refusing.
     """
     raw = request.rel_url.raw_query_string
     if request.method == "QUERY" and request.body:
@@ -141,7 +141,7 @@ def _is_integer(info: inspect.Type) -> bool:
 
 @contextmanager
 def waiting(request: Request) -> Iterator[None]:
-    """Make room for a read that waits, as `Context.waiting` does, until its client goes."""
+    """Register a waiting read, as `Context.waiting` does; it is cancelled if its client leaves."""
     if request.transport is None:
         raise ConnectionResetError("the client has gone")
     with request.context.waiting(request.transport, request.caller):

@@ -1,7 +1,7 @@
-"""Every address of a node: who answers, and what goes in and out.
+"""The table of HTTP routes: handler, parameters, body and answer of each.
 
 A handler is called with the request, its parameters and its body, if it has any. Names in the path
-were checked by then.
+are checked by then.
 """
 
 from __future__ import annotations
@@ -63,9 +63,9 @@ from .request import Request, read_query
 
 
 async def get_metrics(request: Request) -> web.Response:
-    """Measure the node, for Prometheus.
+    """Get the node's metrics, for Prometheus.
 
-    Also during recovery, and while it stops.
+    Answers during recovery too, and while the node stops.
     """
     from .handlers import metrics
 
@@ -74,31 +74,32 @@ async def get_metrics(request: Request) -> web.Response:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One method of one address."""
+    """One method of one path."""
 
     method: str
     path: str
     handler: Callable[..., Awaitable[web.StreamResponse]]
     answer: type | Form[Any] | None
-    """What a success says; None: nothing."""
+    """Type of a successful answer; None if it has no body."""
     query: type[Query] | None = Query
-    """Its parameters; None: they are passed over."""
+    """Type of the query parameters; None if they are ignored."""
     body: Form[Any] | None = None
     statuses: tuple[int, ...] = (200,)
-    """Of success."""
+    """Statuses of success."""
     on_leader: bool = False
-    """Other nodes pass the request on. Its parameters are a WriteQuery."""
+    """Whether other nodes forward the request to the leader; its parameters are a WriteQuery then.
+    """
     needs: Role | None = "admin"
-    """Who may ask (`requests/admission/access.py`), if the token's patterns name the stream and the
-    group in the path; None: anybody, also without a token. What is named elsewhere the handler
-    checks.
+    """The role needed (`requests/admission/access.py`); None if no token is needed. The token's
+    patterns must match the stream and group in the path; the handler checks names from elsewhere.
     """
     acts: tuple[int, ...] = ()
-    """Statuses that say that an administrative act was done: the stream `_audit` tells of it."""
+    """Statuses that mean that an administrative act was done, which `_audit` then records."""
     noted_first: bool = False
-    """It tells of it before, too: it takes long, or who does it may lead no more afterwards."""
+    """Whether `_audit` also records the start: the act is slow, or may cost the node its
+    leadership."""
     copies: bool = False
-    """It sends data as it lies on disk: `_audit` tells once of all that is copied in a row."""
+    """Whether the route sends raw data from disk; `_audit` records a run of such requests once."""
 
     async def handle(self, request: Request) -> web.StreamResponse:
         try:
@@ -136,7 +137,7 @@ def _read(
     answer: type | Form[Any],
     query: type[Query] = LevelQuery,
 ) -> Route:
-    """What every node answers by itself."""
+    """Return a route that every node answers by itself."""
     return Route("GET", path, handler, answer, query, needs="read")
 
 
@@ -153,8 +154,9 @@ def _write(
     acts: tuple[int, ...] | None = None,
     noted_first: bool = False,
 ) -> Route:
-    """What the leader answers, whichever node is asked. What takes an admin is an act, if `acts`
-    does not say otherwise.
+    """Return a route that the leader answers, whichever node is asked.
+
+    A route for admins is audited, unless `acts` says otherwise.
     """
     statuses = (200, 201) if creates else (200,) if answer else (204,)
     if acts is None:
@@ -319,4 +321,4 @@ PAGES: Final = tuple(
     )
     for method in ("GET", "HEAD")
 )
-"""What browsers ask for; no part of the API."""
+"""Routes for browsers, which are not part of the API."""

@@ -25,9 +25,9 @@ _FAULTS: Final = {
     "object keys must be strings": "a name needs double quotes",
     "trailing characters": "more follows than one value",
 }
-"""What msgspec says, in words for people."""
+"""Plain wordings by msgspec's message."""
 _HALF_AT_END: Final = re.compile(rb'\\u[dD][89abAB]..[^"]*"')
-"""A text that ends with the first half of a pair. msgspec takes its end for that of the body."""
+"""A text that ends with a lone high surrogate, which msgspec reports as a truncated body."""
 _UNKNOWN = re.compile(r"Object contains unknown field `(?P<name>.*)`", re.DOTALL)
 _MISSING = re.compile(r"Object missing required field `(?P<name>.*)`", re.DOTALL)
 
@@ -44,9 +44,9 @@ _KINDS: Final = {
 
 
 def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: str) -> Problem:
-    """Explain why `came`, untyped, is no `wanted`; `what` is `field` or `parameter`.
+    """Return the problem that explains why the untyped value `came` is no `wanted`.
 
-    `came` may be NOTHING: then the refusal does not show it.
+    `what` is `field` or `parameter`. If `came` is NOTHING, the problem does not quote it.
     """
     message = _MESSAGE.fullmatch(str(error))
     assert message is not None
@@ -77,7 +77,7 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
 
 
 def _in_words(detail: str, wanted: type, steps: list[str | int | None], value: object) -> str:
-    """Return what msgspec says of a value's type, with JSON's names of types, and what helps."""
+    """Return msgspec's complaint about a type, with JSON's names of types and a hint."""
     expected, _, got = detail.partition(", got ")
     expected = re.sub(r"\bstr\b", "text", expected).replace(" | ", " or ")
     if value is NOTHING:
@@ -93,9 +93,7 @@ def _in_words(detail: str, wanted: type, steps: list[str | int | None], value: o
 
 
 def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | int | None]:
-    """Return the steps with the name that msgspec leaves out: of the first value that is of the
-    wrong type.
-    """
+    """Return the steps with the key that msgspec omits: that of the first mistyped value."""
     got = _KINDS.get(text.rpartition("got `")[2].rstrip("`"))
     if None not in steps or got is None:
         return steps
@@ -108,7 +106,7 @@ def _named(came: Any, steps: list[str | int | None], text: str) -> list[str | in
 
 
 def fault_in_json(error: Exception, raw: bytes) -> str:
-    """Say what is wrong in `raw`, and where."""
+    """Return what is wrong in the JSON `raw`, with line and column."""
     try:
         raw.decode()
     except UnicodeDecodeError as wrong:
@@ -144,7 +142,7 @@ def _name(steps: list[str | int | None]) -> str:
 
 
 NOTHING = object()
-"""What is not there, or not known."""
+"""The sentinel for a value that is missing or unknown."""
 
 
 def _value_at(value: Any, steps: list[str | int | None]) -> Any:
@@ -176,7 +174,7 @@ def _fields(wanted: type, steps: list[str | int | None], *, only_needed: bool = 
 
 
 def _home(wanted: type, steps: list[str | int | None], name: str) -> str | None:
-    """Return the field of the object at `steps` that takes what is called `name`."""
+    """Return the field of the object at `steps` in which a misplaced `name` belongs."""
     found = _struct_or_list(_type_at(wanted, steps))
     for field in found.fields if isinstance(found, inspect.StructType) else ():
         inner = _struct_or_list(field.type)
@@ -197,7 +195,7 @@ def _choices(wanted: type, steps: list[str | int | None]) -> list[str]:
 
 
 _type_info = cache(inspect.type_info)
-"""To look at a type anew takes longer than all the rest of a refusal."""
+"""`type_info`, cached: inspecting a type takes longer than all the rest of a refusal."""
 
 
 def _type_at(wanted: type, steps: list[str | int | None]) -> inspect.Type | None:

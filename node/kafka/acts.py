@@ -1,4 +1,4 @@
-"""Administrative acts of Kafka's clients: `audit.py` notes them like those over HTTP."""
+"""Administrative acts of Kafka's clients, which `audit.py` records like those over HTTP."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _ACTS: Final = (
 
 
 async def note_act(call: Call, message: Message, answer: Values) -> None:
-    """Note what a request did, if it is an act; where nothing was done, the first error."""
+    """Record an administrative request in `_audit`; if all of it failed, with its first error."""
     context = call.broker.context
     if (
         message.name not in _ACTS
@@ -41,7 +41,7 @@ async def note_act(call: Call, message: Message, answer: Values) -> None:
 
 
 async def note_creation(call: Call, topics: list[str]) -> None:
-    """Note which topics were made for a client that only asked for them."""
+    """Record the topics that a Metadata request created automatically."""
     if topics and not call.broker.context.access.is_open:
         await _note(call, "Kafka Metadata", {"created": topics}, DONE)
 
@@ -63,7 +63,7 @@ async def _note(call: Call, request: str, body: Values, outcome: str) -> None:
 
 
 def _errors(answer: Any) -> Iterator[int]:
-    """Yield Kafka's number for each thing that was asked for; 0: done."""
+    """Yield Kafka's error code for each item of an answer; 0 means done."""
     if isinstance(answer, list):
         for each in answer:
             yield from _errors(each)

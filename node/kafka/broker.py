@@ -1,4 +1,4 @@
-"""What all Kafka connections of a node share, and what Kafka calls the things there are here."""
+"""State that all Kafka connections of a node share, and the cluster in Kafka's terms."""
 
 from __future__ import annotations
 
@@ -35,14 +35,12 @@ class Node(NamedTuple):
 
 class Cluster(NamedTuple):
     nodes: list[Node]
-    """Those that clients can connect to, as far as this node knows, and for `GONE_MS` those that
-    they could: kafkajs does nothing before it is connected to all, and librdkafka waits for ever if
-    a group's coordinator vanishes at once.
-    """
+    """Reachable nodes, and for `GONE_MS` those that were reachable: kafkajs does nothing before it
+    is connected to all, and librdkafka waits for ever if a group's coordinator vanishes at once."""
     leader: int
-    """-1: nobody leads."""
+    """The leader's number; -1 if there is none."""
     voters: list[int]
-    """The nodes that have every record."""
+    """Numbers of the nodes that have every record."""
 
 
 class Broker:
@@ -55,19 +53,19 @@ class Broker:
         self._told: set[str] = set()
 
     def tell_once(self, text: str) -> None:
-        """Log what some client wants in vain, once, however often it tries."""
+        """Log a warning about an unsupported request once, however often clients send it."""
         if text not in self._told and len(self._told) < _TOLD_MAX:
             self._told.add(text)
             logger.warning(text)
 
     @property
     def partition_count(self) -> int:
-        """Partitions of a topic whose client does not say how many."""
+        """Default number of partitions of a new topic."""
         return self.context.config.kafka_partitions
 
     @property
     def cluster(self) -> Cluster:
-        """As it is now."""
+        """The cluster as this node sees it now."""
         status = self.context.live_replica().status.cluster()
         numbers = node_numbers([member.id for member in status.nodes])
         reachable = [
@@ -80,9 +78,10 @@ class Broker:
         return Cluster(reachable, numbers.get(status.leader or "", -1), voters)
 
     async def know_leader(self) -> None:
-        """Wait a moment until somebody leads for sure.
+        """Wait briefly for a confirmed leader.
 
-        A client that is sent to a leader who has just died, or to none, waits before it asks again.
+        A client that is sent to a leader that has just died, or to none, backs off before it asks
+        again.
         """
         await before_refusing(self.context)
         await self.context.live_replica().status.wait_leader(_LEADER_S)
@@ -92,15 +91,16 @@ class Broker:
         return self.context.live_replica().status.is_leader
 
     def check_leading(self) -> None:
-        """Raises NotLeader, NoLeader."""
+        """Raise NotLeader or NoLeader unless this node leads."""
         leader = self.context.live_replica().status.leader_id
         if not self.is_leading:
             raise NoLeader("nobody leads right now") if leader is None else NotLeader(leader)
 
 
 def node_numbers(names: Collection[str]) -> dict[str, int]:
-    """Return the numbers of a cluster's nodes, the same on each: 2 for `n2`, unless another name
-    ends with 2, too.
+    """Return Kafka's broker ids by node name, the same on every node.
+
+    `n2` is 2, unless another name ends with 2 as well; other names are hashed.
     """
     matches = {name: re.search(r"(?<!\d)\d{1,9}$", name) for name in names}
     ends = {name: int(match[0]) for name, match in matches.items() if match is not None}
@@ -114,6 +114,6 @@ def node_numbers(names: Collection[str]) -> dict[str, int]:
 
 
 def address_in(url: str) -> tuple[str, int]:
-    """Return host and port of where a node serves clients of any protocol."""
+    """Return host and port of a node's base URL; all protocols share that port."""
     parts = urlsplit(url)
     return parts.hostname or "", parts.port or _PORTS[parts.scheme]

@@ -1,4 +1,4 @@
-"""What a handler gets, and may answer."""
+"""The argument and the result of a handler."""
 
 from __future__ import annotations
 
@@ -20,37 +20,37 @@ from .protocol.errors import INVALID_GROUP, Refusal
 from .protocol.fields import Values
 
 _TIMEOUT_MS: Final = 10_000
-"""Of who does not say it."""
+"""Timeout of requests that carry none."""
 _TIMEOUT_S_MAX: Final = 60.0
 
 SYSTEMS: Final = (AUDIT, BACKUPS, EVENTS)
-"""Streams that tell what happened. Other names that begin with _ are common among topics."""
+"""The system's own streams. Other names that begin with _ are common among topics, and allowed."""
 
 Outcome: TypeAlias = Values | asyncio.Future[Values | None] | None
-"""The answer's fields; None: the client wants none. A future: the next request may begin first."""
+"""The answer's fields; None if the client wants no answer; a future lets the next request begin."""
 
 
 @dataclass(slots=True)
 class Call:
-    """One request, and who asks."""
+    """One request and its caller."""
 
     broker: Broker
     transport: asyncio.Transport
     client: str
-    """What it calls itself."""
+    """The client id of the request's header."""
     version: int
     fields: Values
     caller: Caller
     secret: str | None = None
-    """The token that the client has shown. A handler that finds out who it is notes both here."""
+    """The client's token. The handler that authenticates sets both this and `caller`."""
     held_bytes: int = 0
-    """Taken from the budget for answers, until the client has taken the answer."""
+    """Bytes of the answer budget held until the client has read the answer."""
     is_pressed: bool = False
-    """Another request waits for its answer."""
+    """Whether another request waits behind this one, which should therefore end soon."""
     _pause: asyncio.Timeout | None = None
 
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
-        """Raises Problem `forbidden`; Refusal for what is no group's name."""
+        """Check the caller's rights. Raises Problem `forbidden`; Refusal for a bad group name."""
         if group is not None and not GROUP_NAME.fullmatch(group):
             raise Refusal(INVALID_GROUP, "wanted 1 to 249 of A-Z, a-z, 0-9, '.', '_' and '-'")
         if role != "read" and stream in SYSTEMS:
@@ -58,8 +58,9 @@ class Call:
         self.caller.check(role, stream=stream, group=group)
 
     def name_of(self, topic: Values) -> str:
-        """Return a topic's name. Newer requests have its id alone. Raises Refusal if there is none,
-        or the client may not know of it.
+        """Return a topic's name, looked up by id for newer requests.
+
+        Raises Refusal if no topic has the id, or the caller may not read it.
         """
         if topic["name"] is not None:
             return str(topic["name"])
@@ -69,7 +70,7 @@ class Call:
         return name
 
     async def pause(self, change: Awaitable[None]) -> None:
-        """Wait for a change, or until the call is pressed."""
+        """Wait for `change`, or until another request waits behind this one."""
         try:
             async with asyncio.timeout(None) as self._pause:
                 await change
@@ -85,18 +86,19 @@ class Call:
 
     @property
     def timeout_s(self) -> float:
-        """How long the client waits for something to be written."""
+        """The request's timeout for writes, 60 s at most."""
         return min(max(self.fields.get("timeout_ms", _TIMEOUT_MS) / 1000, 0), _TIMEOUT_S_MAX)
 
 
 def each_once(asked: Sequence[Values], *names: str) -> list[Values]:
-    """Return what a client asks for, without what has the same in these fields as one before it: an
-    answer is not longer because a question was put a thousand times.
+    """Return the items without duplicates in the fields `names`.
+
+    An answer must not grow because a request names the same thing a thousand times.
     """
     return list({tuple(each[name] for name in names): each for each in asked}.values())
 
 
 def address_of(transport: asyncio.Transport) -> str:
-    """Return where a client is."""
+    """Return the client's IP address; empty if unknown."""
     peer = transport.get_extra_info("peername")
     return str(peer[0]) if peer else ""

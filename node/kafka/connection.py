@@ -1,17 +1,14 @@
 """One connection of a Kafka client.
 
-Requests are answered in their order. One at a time is handled, as with Kafka, and what comes behind
-it waits; but behind a Produce others begin as soon as its batches are queued.
+Requests are answered in order. As in Kafka, one is handled at a time and the others wait; but the
+request behind a Produce begins as soon as its batches are queued.
 
-What a client can make the node hold is bounded:
+A client can make the node hold only so much. A request counts against the node's budget for bodies
+from its first bytes until it is answered, and is not read until all of it has room. Requests under
+way are bounded by REQUESTS_MAX. If the client does not read its answers, the node starts nothing
+more, and later closes the connection.
 
-- A request's bytes by the node's budget for bodies, from its first ones until it is answered. The
-  node does not read on before there is room for all of it.
-- Requests under way by REQUESTS_MAX.
-- Answers that the client does not take: the node begins on nothing more, and after a while it
-  closes the connection.
-
-What is no request ends the connection, and the log says why.
+A malformed request ends the connection, and the log says why.
 """
 
 from __future__ import annotations
@@ -41,30 +38,30 @@ from .received import Received
 logger = logging.getLogger(__name__)
 
 REQUESTS_MAX: Final = 256
-"""Under way at a time on one connection."""
+"""Limit of requests under way on one connection."""
 _ROOM_S: Final = 0.05
-"""So often it is looked whether there is room for a request."""
+"""Interval of retries while the body budget has no room for a request."""
 _WAITING_BYTES: Final = 64 * KiB
-"""So much may come and wait behind the request that is handled."""
+"""Bytes that may be buffered behind the request being handled."""
 
 
 class _Answer:
-    """The place of an answer in the order they go; `parts` is None until there is one."""
+    """A slot in the queue of answers; `parts` is None until the answer is ready."""
 
     __slots__ = ("began", "held_bytes", "parts", "request", "size")
 
     def __init__(self, request: Request, size: int) -> None:
         self.request = request
         self.size = size
-        """Of the request, in the budget."""
+        """Bytes of the body budget that the request holds."""
         self.held_bytes = 0
-        """Of the budget for answers."""
+        """Bytes of the answer budget that the answer holds."""
         self.began = perf_counter()
         self.parts: list[Buffer] | None = None
 
 
 class KafkaConnection(BinaryConnection):
-    """Takes over a connection whose first byte, which it receives again, is 0."""
+    """A connection whose first byte, which it receives again, is 0."""
 
     def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
         super().__init__(broker.context, slot)
@@ -72,16 +69,17 @@ class KafkaConnection(BinaryConnection):
         self._secret: str | None = None
         self._received = Received()
         self._wanted = 0
-        """Size of the request that is coming; 0: not known yet."""
+        """Size of the request that is arriving; 0 until its size field is read."""
         self._reserved = 0
-        """Of the budget, for that."""
+        """Bytes of the body budget reserved for the request that is arriving."""
         self._held_bytes = 0
-        """Of the budget for answers: sent, and not taken by the client yet."""
+        """Bytes of the answer budget for answers that were written and not yet read by the client.
+        """
         self._answers: deque[_Answer] = deque()
         self._task: asyncio.Task[None] | None = None
-        """Handles the request that all others wait for."""
+        """The task that handles the current request, which all others wait for."""
         self._call: Call | None = None
-        """That request, once the client is within its quota."""
+        """The current request, once the client is within its quota."""
         self._room_wait: asyncio.TimerHandle | None = None
         self._is_flush_due = False
 
@@ -102,7 +100,7 @@ class KafkaConnection(BinaryConnection):
         self._reserved = 0
         self._give_back()
 
-    # ---- what comes
+    # ---- receiving
 
     def data_received(self, data: bytes) -> None:
         if not self._is_closing:
@@ -111,7 +109,7 @@ class KafkaConnection(BinaryConnection):
             self._work()
 
     def _work(self) -> None:
-        """Begin on what has arrived, as far as there is room."""
+        """Start the requests that have arrived, as far as there is room."""
         try:
             while not (self._is_busy or self._is_closing):
                 data = self._next()
@@ -141,7 +139,7 @@ class KafkaConnection(BinaryConnection):
             try:
                 self._context.bodies.take(self._wanted, self._wanted)
             except Problem:
-                self._room_wait = asyncio.get_running_loop().call_later(_ROOM_S, self._look_again)
+                self._room_wait = asyncio.get_running_loop().call_later(_ROOM_S, self._retry_room)
                 return None
             self._reserved = self._wanted
         data = self._received.take(self._wanted)
@@ -149,12 +147,12 @@ class KafkaConnection(BinaryConnection):
             self._wanted = 0
         return data
 
-    def _look_again(self) -> None:
+    def _retry_room(self) -> None:
         self._room_wait = None
         self._work()
 
     def _begin(self, data: bytes) -> None:
-        """Raises MalformedRequest."""
+        """Parse a request and start its task. Raises MalformedRequest."""
         answer = _Answer(parse_request(data), self._reserved)
         self._reserved = 0
         self._answers.append(answer)
@@ -205,13 +203,14 @@ class KafkaConnection(BinaryConnection):
                 answer.held_bytes = call.held_bytes
 
     def _press(self) -> None:
-        """Tell the request that is handled if another one waits. Reads wait for each other, else a
-        client that sends several would do so without a pause; and so does what clients ask in
-        passing.
+        """Tell the current request if another one waits behind it, so that it stops waiting for
+        records.
+
+        A waiting Fetch or Metadata does not count: a client that pipelines them would spin.
         """
         if self._call is None:
             return
-        head = self._received.look(KIND.size)
+        head = self._received.peek(KIND.size)
         if head is not None and KIND.unpack(head)[1] not in (FETCH, METADATA):
             self._call.press()
 
@@ -227,7 +226,7 @@ class KafkaConnection(BinaryConnection):
         caller.charge(answer.size)
 
     def _fail(self, request: Request, error: Exception) -> None:
-        """There is no answer: the client asks another node."""
+        """Close the connection without an answer, which makes the client ask another node."""
         name = request.message.name
         if isinstance(error, Problem | ReplicationError | Refusal):
             self._end(f"{name}: {error}")
@@ -250,7 +249,7 @@ class KafkaConnection(BinaryConnection):
         # A busy connection reads on while little waits: only a reader notices that its client left.
         return self._received.size >= _WAITING_BYTES and self._is_busy
 
-    # ---- what goes
+    # ---- sending
 
     def _settle_late(self, answer: _Answer, later: asyncio.Future[Values | None]) -> None:
         self._release(answer)
@@ -261,12 +260,12 @@ class KafkaConnection(BinaryConnection):
             self._settle(answer, later.result())
 
     def _release(self, answer: _Answer) -> None:
-        """The node is done with a request."""
+        """Give back a finished request's share of the body budget."""
         self._context.bodies.give_back(answer.size)
         self._context.end()
 
     def _settle(self, answer: _Answer, values: Values | None) -> None:
-        """`values` None: the client wants no answer."""
+        """Encode an answer and schedule a flush; `values` is None if the client wants no answer."""
         request = answer.request
         answer.parts = [] if values is None else answer_to(request, values)
         route = ("kafka", request.message.name)
@@ -277,7 +276,7 @@ class KafkaConnection(BinaryConnection):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Send the answers whose turn it is: appends end many at a time."""
+        """Send the ready answers at the head of the queue in one write."""
         self._is_flush_due = False
         parts: list[Buffer] = []
         while self._answers and self._answers[0].parts is not None:
@@ -293,7 +292,7 @@ class KafkaConnection(BinaryConnection):
         self._work()
 
     def _give_back(self) -> None:
-        """The client has taken what was read for it."""
+        """Give back the answer budget of what the client has read."""
         self._context.answers.give_back(self._held_bytes)
         self._held_bytes = 0
 
@@ -303,7 +302,7 @@ class KafkaConnection(BinaryConnection):
         self._work()
 
     def _end(self, reason: str | None) -> None:
-        """Close; the log says why."""
+        """Close the connection, and log `reason` if there is one."""
         if self._is_closing:
             return
         if reason is not None:

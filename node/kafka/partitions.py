@@ -14,26 +14,26 @@ from ..requests.names import GROUP_NAME
 from .protocol.errors import UNKNOWN_TOPIC_ID, Refusal
 
 _NUMBER_BITS: Final = 64
-"""Of a topic's id: the stream's number. What is before it is the cluster's."""
+"""Low bits of a topic's id, which hold the stream's number; the high bits identify the cluster."""
 _NAMES_MAX: Final = 10_000
 
 
 class Topics:
-    """Everything raises UnknownStream, and what `Writes` raises if it writes."""
+    """Topics by name. Methods raise UnknownStream, and those that write what `Writes` raises."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._names: dict[uuid.UUID, str] = {}
-        """Of topics that were asked for by their ids, as far as they are still right."""
+        """A cache of topic names by id; each hit is verified."""
 
     def id_of(self, topic: str) -> uuid.UUID:
-        """Return what no other topic has, nor a later one of the same name."""
+        """Return the topic's id, which no other has, not even a later one of the same name."""
         replica = self._context.live_replica()
         cluster = _id_of_cluster(replica.status.cluster_id or "")
         return uuid.UUID(int=cluster << _NUMBER_BITS | replica.reads.find(topic).id)
 
     def name_of(self, topic_id: uuid.UUID) -> str:
-        """Raises Refusal."""
+        """Return the name of the topic with this id. Raises Refusal."""
         name = self._names.get(topic_id)
         if name is None:
             number = topic_id.int & (1 << _NUMBER_BITS) - 1
@@ -55,14 +55,14 @@ class Topics:
         return [stream.name for stream in streams if whole_of(stream.name) == stream.name]
 
     def count(self, topic: str) -> int:
-        """Return how many partitions a topic has; 0: there is none of this name."""
+        """Return the number of a topic's partitions; 0 if it does not exist."""
         return len(self._context.live_replica().reads.partitions(topic))
 
     def config(self, topic: str) -> StreamConfig:
         return self._context.live_replica().reads.stream_config(self.stream_of(topic, 0))
 
     def stream_of(self, topic: str, partition: int) -> str:
-        """Return the name that the stream has if the partition exists."""
+        """Return the name of a partition's stream, whether or not it exists."""
         if partition < 0 or whole_of(topic) != topic:
             raise unknown_stream(f"{topic}, partition {partition}")
         return partition_name(topic, partition)

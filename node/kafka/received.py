@@ -1,10 +1,10 @@
-"""What a connection has received and nobody has taken yet."""
+"""The receive buffer of a Kafka connection."""
 
 from __future__ import annotations
 
 
 class Received:
-    """Pieces are joined only when somebody wants more than the first one has."""
+    """Received bytes, joined only when a read needs more than the first piece."""
 
     def __init__(self) -> None:
         self._first = b""
@@ -19,8 +19,8 @@ class Received:
             self._first, self._at = data, 0
         self.size += len(data)
 
-    def look(self, size: int) -> bytes | None:
-        """Return the next `size` bytes, and leave them; None if there are fewer."""
+    def peek(self, size: int) -> bytes | None:
+        """Return the next `size` bytes without consuming them; None if there are fewer."""
         if size > self.size:
             return None
         if len(self._first) - self._at < size:
@@ -30,7 +30,7 @@ class Received:
 
     def take(self, size: int) -> bytes | None:
         """Return the next `size` bytes; None if there are fewer."""
-        taken = self.look(size)
+        taken = self.peek(size)
         if taken is None:
             return None
         self._at += size

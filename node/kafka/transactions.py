@@ -1,11 +1,11 @@
-"""Transactions, held back by the leader until they are committed: then all is one entry of the log.
+"""Transactions, which the leader holds back until their commit writes them as one Raft entry.
 
-Nobody ever sees a part of one, and one that is given up leaves nothing behind. The log knows that a
-transaction is open, and how it ended, so that no leader commits what another one held in part: then
+Readers never see a part of one, and an aborted one leaves nothing behind. The Raft log records that
+a transaction is open and how it ended, so no leader commits one that another leader held in part:
 the producer is told that its transaction is lost, and begins it again.
 
-Nor is a transaction committed of which a part was refused and did not come again: some clients ask
-for it, since their applications need not look at what became of each record.
+A transaction with a part that was refused and not sent again is not committed either. Some clients
+ask for the commit all the same, since applications need not check each record's outcome.
 """
 
 from __future__ import annotations
@@ -28,57 +28,58 @@ from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 
 HELD_BYTES_MAX: Final = 64 * MiB
-"""Of all transactions that are open."""
+"""Limit of all open transactions together."""
 _PART_BYTES: Final = 256
-"""Counted for each batch and offset beside its own bytes, so that many small ones are bounded."""
+"""Overhead counted for each batch and offset, so that many small ones are bounded too."""
 PRODUCERS_MAX: Final = 10_000
-"""Beyond that those are forgotten that have no transaction open, the oldest first."""
+"""Limit of producers; beyond it the oldest one without an open transaction is forgotten."""
 TIMEOUT_S: Final = 60.0
-"""Of the transactions of a producer that did not say it to this node."""
+"""Transaction timeout for a producer that registered with another leader."""
 
 Holder: TypeAlias = tuple[int, int]
 """A producer's id and epoch."""
 Part: TypeAlias = tuple[str, int | str]
 """A batch's stream and sequence, or a group and the stream in which it commits an offset."""
 _REFUSED_MAX: Final = 1_000
-"""Parts of a transaction that were refused and may come again. With more it is not committed."""
+"""Limit of a transaction's refused parts that may be sent again; with more it fails."""
 
 
 class _Producer:
-    """What the leader knows of a producer."""
+    """The leader's state of one producer."""
 
     def __init__(self, epoch: int, timeout_s: float) -> None:
         self.epoch = epoch
         self.timeout_s = timeout_s
         self.sequences: dict[str, int] = {}
-        """Which it has to send next to a stream. It counts on from one transaction to the next."""
+        """The next expected sequence by stream. It carries over from one transaction to the next.
+        """
         self.timer: asyncio.TimerHandle | None = None
-        """Ends the transaction; None: none is open."""
+        """The timeout of the open transaction; None if none is open."""
         self.told: object | None = None
-        """The connection on which it heard that its transaction is lost."""
+        """The connection on which the producer was told that its transaction is lost."""
         self.appends: list[Append] = []
         self.commits: dict[tuple[str, str], OffsetCommit] = {}
-        """The newest of each group and stream."""
+        """The newest offset commit by group and stream."""
         self.refused = set[Part]()
-        """Parts that did not come again yet."""
+        """Refused parts that were not sent again yet."""
         self.refusal: Refusal | None = None
-        """The refusal of a part that does not come again: all others get it, too."""
+        """The refusal of a part that will not be sent again; all later parts get it too."""
         self.size = 0
 
 
 class Transactions:
-    """All on the leader; raises what `replica.producers` raises, too."""
+    """The open transactions on the leader. Methods also raise what `replica.producers` raises."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
         self._budget = Budget("transactions", HELD_BYTES_MAX)
         self._producers: dict[int, _Producer] = {}
         self._term = 0
-        """In which this node led when it heard of them."""
+        """The term in which the producers were registered."""
 
     def register(self, holder: Holder, timeout_s: float) -> None:
-        """A producer has begun, or begins anew: what it had open before is nobody's."""
-        self._look()
+        """Register a producer, and drop any transaction that it had open."""
+        self._check_term()
         producer_id, epoch = holder
         self._drop(producer_id)
         self._producers[producer_id] = _Producer(epoch, timeout_s)
@@ -89,12 +90,12 @@ class Transactions:
     async def open(
         self, holder: Holder, timeout_s: float, connection: object | None = None
     ) -> None:
-        """Begin a transaction unless one is open. TransactionEnded if that is lost.
+        """Begin a transaction unless one is open. Raises TransactionEnded if the open one is lost.
 
-        Some clients do not end what did not begin for them. So who asks once more on the
-        `connection` on which it was told so means the next transaction.
+        Some clients do not abort a transaction that, in their view, never began. So a second
+        request on the `connection` that was told of the loss means the next transaction.
         """
-        self._look()
+        self._check_term()
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
             self.register(holder, TIMEOUT_S)
@@ -114,8 +115,10 @@ class Transactions:
         producer.timer = loop.call_later(producer.timeout_s, self._drop, holder[0])
 
     def hold(self, holder: Holder, sequence: int, append: Append) -> None:
-        """Keep a batch until the end. Raises ProducerExpired if its transaction is lost,
-        OutOfOrderSequence, Refusal if the transaction gets too large, Problem `throttled`.
+        """Hold a batch until the transaction ends.
+
+        Raises ProducerExpired if the transaction is lost, OutOfOrderSequence, Refusal if it gets
+        too large, Problem `throttled`.
         """
         producer, part = self._open(holder), (append.stream, sequence)
         expected = producer.sequences.setdefault(append.stream, sequence)
@@ -130,7 +133,7 @@ class Transactions:
         producer.refused.discard(part)
 
     def hold_offset(self, holder: Holder, commit: OffsetCommit) -> None:
-        """Keep an offset until the end. Raises what `hold` raises."""
+        """Hold an offset until the transaction ends. Raises what `hold` raises."""
         producer = self._open(holder)
         self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
         producer.commits[commit.group, commit.stream] = commit
@@ -139,7 +142,7 @@ class Transactions:
     def refuse(
         self, holder: Holder, part: Part, refusal: Refusal, *, is_final: bool = False
     ) -> None:
-        """Have the transaction fail unless the part comes again; `is_final`: it does not."""
+        """Make the transaction fail unless `part` is sent again; with `is_final`, in any case."""
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
             return
@@ -153,8 +156,9 @@ class Transactions:
             producer.refusal = refusal
 
     def give_up(self, holder: Holder, connection: object) -> None:
-        """Forget what is held. Told so on this `connection`, aiokafka begins the next transaction
-        without a word of the end of this one.
+        """Drop the transaction after a refusal on `connection`.
+
+        aiokafka then begins the next transaction without ending this one.
         """
         producer = self._producers.get(holder[0])
         if producer is not None and producer.epoch == holder[1]:
@@ -162,8 +166,8 @@ class Transactions:
             producer.told = connection
 
     def held_offsets(self) -> set[tuple[str, str]]:
-        """Return the groups and streams of which an open transaction is to commit an offset."""
-        self._look()
+        """Return the (group, stream) pairs in which an open transaction will commit an offset."""
+        self._check_term()
         return {key for producer in self._producers.values() for key in producer.commits}
 
     def _take(self, producer: _Producer, size: int) -> None:
@@ -179,7 +183,7 @@ class Transactions:
         producer.size += size
 
     def _open(self, holder: Holder) -> _Producer:
-        self._look()
+        self._check_term()
         producer = self._producers.get(holder[0])
         if producer is not None and producer.epoch > holder[1]:
             raise ProducerFenced(f"the producer's epoch is {producer.epoch}", epoch=producer.epoch)
@@ -190,7 +194,7 @@ class Transactions:
         return producer
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
-        """Write all that is held, at once. TransactionEnded if some of it is lost, or refused."""
+        """Write all held parts as one entry. Raises TransactionEnded if one is lost or refused."""
         replica = self._context.live_replica()
         try:
             producer = self._open(holder)
@@ -220,12 +224,12 @@ class Transactions:
         self._drop(holder[0])
 
     async def abort(self, holder: Holder, timeout_s: float) -> None:
-        """TransactionEnded if it was committed."""
+        """Abort the transaction. Raises TransactionEnded if it was committed."""
         await self._context.live_replica().producers.abort(holder, timeout_s=timeout_s)
         self._drop(holder[0])
 
-    def _look(self) -> None:
-        """Forget what was held in another term: its producers were told that it is lost."""
+    def _check_term(self) -> None:
+        """Forget the transactions of earlier terms; their producers are told that they are lost."""
         term = self._context.live_replica().status.term
         if term != self._term:
             for producer_id in list(self._producers):
@@ -234,7 +238,7 @@ class Transactions:
             self._term = term
 
     def _drop(self, producer_id: int) -> None:
-        """Forget what is held, if anything is."""
+        """Drop a producer's open transaction, if it has one."""
         producer = self._producers.get(producer_id)
         if producer is None or producer.timer is None:
             return

@@ -1,1 +1,1 @@
-"""What a request needs in either protocol: checks, budgets, pages, problems."""
+"""Parts of a request that all protocols share: checks, budgets, pages, problems."""

@@ -1,4 +1,4 @@
-"""Names that clients give: of streams and groups, and idempotency keys."""
+"""Checks of the names that clients give: streams, groups, secondary indexes, idempotency keys."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
 
 
 def checked_key(key: str, field: str) -> str:
-    """Raises Problem `invalid_request`."""
+    """Return an idempotency key. Raises Problem `invalid_request`."""
     if not _KEY.fullmatch(key):
         raise invalid(field, "wanted 1 to 256 visible ASCII characters")
     return key
 
 
 PRODUCER_CHARS_MAX: Final = 256
-"""Of a producer's name, which may have any."""
+"""Limit of a producer's name, which may have any characters."""
 _NAME: Final = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}"
-"""Of a stream or a group, as Kafka allows them: no path is made of `.` and `..`."""
+"""The name of a stream or a group, as Kafka allows it; `.` and `..` cannot stand in a path."""
 GROUP_NAME: Final = re.compile(_NAME, re.ASCII)
 STREAM_NAME: Final = re.compile(_NAME + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
-"""Or of one of its partitions."""
+"""The name of a stream, or of one of its partitions."""
 INDEX_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 
 
@@ -38,7 +38,7 @@ def check_names(path: Mapping[str, str], *, writes: bool) -> None:
 
 
 def checked_index(field: str, name: str) -> str:
-    """Return the name of an index. Raises Problem `invalid_request`."""
+    """Return the name of a secondary index. Raises Problem `invalid_request`."""
     if not INDEX_NAME.fullmatch(name):
         came = name if len(name) <= 64 else name[:63] + "…"
         raise invalid(field, f"came {came!r}, wanted [a-z0-9][a-z0-9._-]{{0,63}}")

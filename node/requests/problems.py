@@ -1,4 +1,4 @@
-"""What a client is told when a request fails: RFC 9457 problems with a code of our own.
+"""The errors that clients get: RFC 9457 problems with a code of our own.
 
 One table says status, title and whether the same request may succeed later. Every failure is one of
 two kinds: *refused* (side effect `none`: certainly never written) or *unknown* (`maybe`).
@@ -22,9 +22,9 @@ class Row(NamedTuple):
     status: int
     title: str
     help: str
-    """What happened, and what to do."""
+    """Advice for the reference: what happened, and what to do."""
     facts: tuple[str, ...] = ()
-    """Fields of `Facts` that it may have."""
+    """The fields of `Facts` that the problem may have."""
     retryable: bool = False
 
 
@@ -210,7 +210,7 @@ TABLE: Final[Mapping[str, Row]] = {
 
 
 class Difference(msgspec.Struct):
-    """A setting that is not what was asked for."""
+    """A setting whose value differs from the one asked for."""
 
     there: int | str | bool
     """The stream's value."""
@@ -219,32 +219,32 @@ class Difference(msgspec.Struct):
 
 
 class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
-    """What a problem says about its case, beside what all of them say."""
+    """The details of a problem, beside the fields that all problems have."""
 
     actual: int | None = None
-    """The offset in the way of a condition."""
+    """The offset that made the condition fail."""
     applied_index: int | None = None
-    """How far this node is."""
+    """Newest Raft index that this node has applied."""
     cluster_id: str | None = None
-    """Of the cluster that this node belongs to."""
+    """Id of the cluster that this node belongs to."""
     covered: int | None = None
-    """The index covers the records below this offset."""
+    """Offset below which the secondary index covers the records."""
     deleted_at: int | None = None
     """Offset of the tombstone."""
     differs: dict[str, Difference] | None = None
-    """The settings that are not what was asked for."""
+    """The settings whose values differ from those asked for."""
     epoch: int | None = None
-    """The producer's newest one."""
+    """The producer's newest epoch."""
     expected: int | None = None
     """The producer's next sequence."""
     expires_in_ms: int | None = None
-    """What is left of the lease."""
+    """Time left of the lease, in ms."""
     field: str | None = None
     """The field, parameter or header that is wrong, as the client wrote it."""
     first_offset: int | None = None
-    """Where the first append with this key is."""
+    """Offset of the first append with this key."""
     free_bytes: int | None = None
-    """Room on the disk."""
+    """Free bytes on the disk."""
     group: str | None = None
     """The group asked for."""
     high_watermark: int | None = None
@@ -252,37 +252,37 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     id: str | None = None
     """The id of the stream that has the name now."""
     index: str | None = None
-    """The index asked for."""
+    """The secondary index asked for."""
     lag_ms: int | None = None
-    """How long ago this node heard from the leader."""
+    """Time since this node last heard from the leader, in ms."""
     leader: str | None = None
     """The node that leads, as far as this one knows."""
     leader_http: str | None = None
-    """Where it answers."""
+    """Base URL of the leader."""
     limit: str | None = None
     """The limit's name in the [table of limits](limits.md)."""
     limit_bytes: int | None = None
-    """The most there may be."""
+    """The limit, in bytes."""
     limit_count: int | None = None
-    """The most there may be."""
+    """The limit, as a count."""
     log_end: int | None = None
-    """The newest index there is."""
+    """Newest Raft index of the cluster's log."""
     log_start_offset: int | None = None
-    """The stream's oldest record."""
+    """Offset of the stream's oldest record."""
     max_lag_ms: int | None = None
-    """What was asked for."""
+    """The `max_lag_ms` that the request gave."""
     member: str | None = None
-    """Who holds the lease."""
+    """The holder of the lease."""
     nearest: str | None = None
-    """A known name that is most like the unknown one."""
+    """The known name that is most like the unknown one."""
     node: str | None = None
-    """The node it is about."""
+    """The node that the problem is about."""
     offset: int | None = None
-    """Where the stream cannot be read; the record that is not the worker's."""
+    """Offset at which the stream cannot be read, or of the job that is not the worker's."""
     part: Literal["appends", "commits", "jobs"] | None = None
-    """Of a transaction: where the part is that was refused."""
+    """The transaction's list that holds the refused part."""
     part_index: int | None = None
-    """Its place there."""
+    """Position of the refused part in its list, from 0."""
     reason: str | None = None
     """One word that says why the node cannot answer."""
     setting: str | None = None
@@ -290,20 +290,20 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     stream: str | None = None
     """The stream asked for."""
     stream_id: str | None = None
-    """The id asked for."""
+    """The stream id asked for."""
     waiting_bytes: int | None = None
-    """Appends that wait already."""
+    """Bytes of the appends that wait already."""
     waits_for: dict[str, str] | None = None
     """Nodes that are needed and missing, each with what is wrong with it."""
     window_start: int | None = None
-    """Since when keys are remembered, ms since the epoch."""
+    """Time since which idempotency keys are remembered, ms since the Unix epoch."""
 
 
 RETRY_AFTER_S: Final = 1
-"""An election takes about as long; HTTP counts whole seconds."""
+"""The default `Retry-After`: about one election, in HTTP's whole seconds."""
 
 DETAIL_CHARS_MAX: Final = 500
-"""What came is quoted in places, and may be long."""
+"""Limit of a problem's `detail`, which may quote long input."""
 
 
 class Problem(Exception):
@@ -330,7 +330,7 @@ def invalid(field: str, detail: str, **facts: object) -> Problem:
 
 
 def problem_of(error: Exception, *, writes: bool) -> Problem:
-    """Return what the client is told about `error`."""
+    """Return the problem that the client gets for `error`."""
     if isinstance(error, Problem):
         return error
     if isinstance(error, ReplicationError):

@@ -23,69 +23,67 @@ class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """The parameters that every request takes."""
 
     redirect: Literal[0, 1] = 0
-    """1: have the leader's address instead of an answer through this node, where one is needed."""
+    """With 1, a request that needs the leader is redirected there instead of forwarded."""
 
 
 class WriteQuery(Query, frozen=True, kw_only=True):
     timeout_ms: Timeout = TIMEOUT_MS_DEFAULT
-    """How long to wait. After it the outcome may be unknown."""
+    """Longest wait for the outcome, in ms. After a timeout the outcome may be unknown."""
 
 
 class LeaseQuery(WriteQuery, frozen=True, kw_only=True):
     hold_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
-    """Keep the answer back for so long, `timeout_ms` at most. If the client goes meanwhile, the
-    lease ends at once, not when its time is over.
-    """
+    """Time to hold the answer back, in ms; `timeout_ms` at most. If the client disconnects
+    meanwhile, the lease ends at once instead of at its expiry."""
 
 
 class WorkQuery(WriteQuery, frozen=True, kw_only=True):
-    """What a worker asks. Once it has gone it gets nothing, whichever node it asked."""
+    """A worker's parameters. One that has disconnected gets no jobs, whichever node it asked."""
 
 
 class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     if_offset: Count | UnsetType = UNSET
-    """The condition of a batch that is sent as it is; elsewhere it is in the body."""
+    """The offset that a packed batch's first record must get. Other bodies have a field `if`."""
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
-    """The others of such a batch, as the JSON that `if` is in a body."""
+    """For a packed batch: its other conditions, as the JSON of the field `if` in other bodies."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):
-    """How new an answer has to be."""
+    """The parameters that say how fresh an answer has to be."""
 
     consistency: Literal["local", "bounded", "linearizable"] = "local"
-    """`local`: what this node has. `bounded`: no older than `max_lag_ms`. `linearizable`: all
-    that was acknowledged before.
-    """
+    """The consistency level. `local`: what this node has. `bounded`: no older than `max_lag_ms`.
+    `linearizable`: all that was acknowledged before."""
     max_lag_ms: Count | UnsetType = UNSET
-    """With `consistency=bounded`: refuse if this node heard from the leader longer ago."""
+    """With `consistency=bounded`: most time since this node heard from the leader, in ms."""
     after: Count | UnsetType = UNSET
-    """Wait until this node has applied this index, which an earlier answer had."""
+    """Wait until this node has applied this Raft index, taken from an earlier answer."""
 
 
 class StreamQuery(LevelQuery, frozen=True, kw_only=True):
     stream_id: str | None = None
-    """The stream meant, which may have been deleted and its name given to another one."""
+    """Id of the stream meant; the request is refused if another stream has its name now."""
 
 
 class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     offset: Annotated[int, Meta(ge=-INTEGER_MAX, le=INTEGER_MAX)] | UnsetType = UNSET
-    """Where to begin; -10: with the last ten records. With `order=desc` below it."""
+    """First offset; -10 means the last ten records. With `order=desc` the read begins below it."""
     timestamp: Count | str | UnsetType = UNSET
     """Begin with the first record at or after this time, instead of an offset; with `order=desc`
-    end there. In ms since the epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`.
+    end there. In ms since the Unix epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`.
     """
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 500
-    """Records at most."""
+    """Most records to return."""
     max_bytes: Annotated[int, Meta(ge=1, le=8 << 20)] = 1 << 20
-    """Bytes to look at, about. One record comes in any case."""
+    """Approximate limit of the bytes scanned. At least one record is returned in any case."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
-    """At the end of the stream wait so long for a record."""
+    """Time to wait for a record at the end of the stream, in ms."""
     key: str | UnsetType = UNSET
-    """Only records of this key."""
+    """Return only records with this key."""
     until: Count | UnsetType = UNSET
     """End before this offset; with `order=desc` at it."""
     order: Literal["asc", "desc"] = "asc"
-    """`desc`: the newest first."""
+    """Order of the records; `desc` returns the newest first."""
 
     @property
     def key_bytes(self) -> bytes | None:

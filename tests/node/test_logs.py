@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.logs import QUIET_S, LoopErrors, Seldom, facts_of
+from cute_logger.node.logs import QUIET_S, LoopErrors, RateLimit, facts_of
 
 NO_FILE = {"exception": OSError(errno.EMFILE, "too many open files"), "socket": object()}
 
@@ -68,11 +68,11 @@ def test_other_errors_of_a_loop_are_told_as_ever() -> None:
 
 
 def test_what_strangers_cause_is_told_once_in_a_while_with_a_count() -> None:
-    seldom = Seldom()
+    limit = RateLimit()
 
     def passes(second: float, event: str, name: str = "cute_logger.x") -> dict[str, Any] | None:
         record = logging.makeLogRecord({"name": name, "msg": event, "created": 1000 + second})
-        return facts_of(record) if seldom.filter(record) else None
+        return facts_of(record) if limit.filter(record) else None
 
     assert passes(0, "refused a connection") == {}
     assert passes(1, "refused a connection") is passes(9, "refused a connection") is None

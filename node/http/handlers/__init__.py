@@ -1,1 +1,1 @@
-"""HTTP: routes, bodies, answers, forwarding to the leader."""
+"""The handlers of the HTTP routes, a module for each subject."""

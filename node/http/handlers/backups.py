@@ -1,7 +1,6 @@
-"""What `cute backup` copies of a node: its state, and the segments this names, as they lie on disk.
+"""The routes that `cute backup` copies from: a node's checkpoint and its segments, as on disk.
 
-Both answer `application/octet-stream`. A copy is checked by whoever takes it: all of it has
-checksums.
+Both answer `application/octet-stream`. The client verifies its copy: all of it has checksums.
 """
 
 from __future__ import annotations
@@ -25,35 +24,35 @@ CHECKPOINT_S: Final = 30.0
 
 class SegmentQuery(Query, frozen=True, kw_only=True):
     stream: Count
-    """The number that the state gives it."""
+    """The stream's number, as the checkpoint has it."""
     base_offset: Count
-    """Of the segment's first record."""
+    """Offset of the segment's first record."""
     generation: Count = 0
-    """How often compaction made a segment of what is there."""
+    """The segment's generation: how often compaction has rewritten its records."""
     position: Count = 0
-    """The first byte wanted."""
+    """Position of the first byte wanted."""
     max_bytes: Annotated[int, Meta(ge=1, le=4 << 20)] = 1 << 20
-    """The answer has fewer only where the segment ends."""
+    """Bytes wanted; the answer has fewer only at the segment's end."""
 
 
 class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
-    """What is noted of a backup that was made."""
+    """The record of a finished backup."""
 
     name: Annotated[str, Meta(max_length=200)]
-    """What tells it from the others there."""
+    """The backup's name, unique at its location."""
     url: Annotated[str, Meta(max_length=2000)]
-    """Where it is."""
+    """URL of the backup's location."""
     index: Count
-    """Everything up to this Raft index is in it."""
+    """Raft index up to which the backup has everything."""
     bytes: Count
-    """Of all its files."""
+    """Size of all its files, in bytes."""
 
 
 async def get_checkpoint(request: Request, query: LevelQuery) -> web.StreamResponse:
-    """Return a node's whole state but for the records.
+    """Get a checkpoint: a node's whole state except the records.
 
-    Written anew, so that it covers all that was applied there. `storage/folder/checkpoint.py` has
-    the format.
+    It is written for this request, so it covers all that the node has applied.
+    `storage/folder/checkpoint.py` has the format.
     """
     await reach_level(request, query)
     pieces = await request.context.live_replica().backups.checkpoint(timeout_s=CHECKPOINT_S)
@@ -69,9 +68,9 @@ async def get_checkpoint(request: Request, query: LevelQuery) -> web.StreamRespo
 
 
 async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
-    """Return bytes of a segment that a checkpoint names, checked.
+    """Get verified bytes of a segment that a checkpoint names.
 
-    404 if it is gone: a newer checkpoint names what is in its place.
+    404 if the segment is gone: a newer checkpoint names what replaces it.
     """
     name = SegmentName(query.base_offset, query.generation)
     backups = request.context.live_replica().backups
@@ -82,9 +81,9 @@ async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
 
 
 async def note_backup(request: Request, query: WriteQuery, body: BackupBody) -> web.Response:
-    """Note that a backup was made.
+    """Record that a backup was made.
 
-    In the stream `_backups`, and so every node can say how old the newest one is.
+    The record goes into the stream `_backups`, so every node can report the newest backup's age.
     """
     backups = request.context.live_replica().backups
     text = msgspec.json.encode(body)

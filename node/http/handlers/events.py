@@ -7,8 +7,8 @@
 
 What fails before the first byte is an ordinary problem. After that every record of the range is
 sent or lies in a gap, in order, until the stream ends: at `until` or `limit`, by an error, because
-the client goes or takes nothing any more, or because the node stops. Whoever wants more then asks
-again behind the last offset it has.
+the client goes or takes nothing any more, or because the node stops. A client that wants more asks
+again behind its last offset.
 """
 
 from __future__ import annotations
@@ -44,44 +44,44 @@ logger = logging.getLogger(__name__)
 
 
 class Gap(msgspec.Struct, rename={"begin": "from", "end": "to"}):
-    """Records of a range that are gone."""
+    """A range of records that are gone."""
 
     begin: int
-    """Where it begins."""
+    """First offset that is gone."""
     end: int
-    """Where the stream goes on."""
+    """Offset at which the stream goes on."""
     reason: Literal["trim"] = "trim"
-    """Why they are gone."""
+    """The reason that the records are gone."""
 
 
 class Heartbeat(msgspec.Struct):
-    """How far the stream is, at the beginning and while no record comes."""
+    """The position of an open read, sent at its start and while no record comes."""
 
     high_watermark: int
     scanned_to: int
-    """Everything before it was sent, did not match, or is gone."""
+    """Offset below which every record was sent, did not match, or is gone."""
 
 
 HEARTBEAT_S: Final = 5.0
 """Longest time without an event."""
 _PAGE_BYTES: Final = 256 * KiB
 _PAGE_RECORDS: Final = 1_000
-"""Looked at and held at a time, for each stream."""
+"""Limit of the records that one open read holds at a time."""
 _PIECE_BYTES: Final = 64 * KiB
 _BUSY_S: Final = 0.02
-"""Between two looks for room when too many answers are under way: each reads and unpacks."""
+"""Pause before the next try while the answer budget is full; each try reads and unpacks."""
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
 
 _to_json = msgspec.json.Encoder().encode
 
 Fields: TypeAlias = TextRecord | Gap | Heartbeat | dict[str, object]
-"""Of an event; a dict is a problem."""
+"""The data of an event; a dict is a problem."""
 
 
 def as_event(kind: str, fields: Fields) -> bytes:
     """Return a server-sent event. JSON has no line breaks: one data line is enough.
 
-    An error about the stream takes back the last id: a browser comes again by itself, and would go
+    An error about the stream clears the last event id: a browser reconnects by itself, and would go
     on in the middle of whatever has the name then.
     """
     name = f"event: {kind}"
@@ -103,7 +103,7 @@ FORMS: Final[Mapping[str, Callable[[str, Fields], bytes]]] = {
 
 
 def stream_type(request: Request) -> str | None:
-    """Return the media type of the stream that `Accept` prefers to a page; None if to none."""
+    """Return the streaming media type that `Accept` prefers to a page; None if there is none."""
     weights = accepted(request.headers.get("Accept", ""))
     best = max(FORMS, key=lambda media_type: weights.get(media_type, 0))
     page = max(weights.get(each, 0) for each in (JSON, MSGPACK, BATCHES))
@@ -113,10 +113,10 @@ def stream_type(request: Request) -> str | None:
 async def follow_records(
     request: Request, name: str, query: ReadQuery, media_type: str
 ) -> web.StreamResponse:
-    """Answer with a stream of events; `wait_ms` means nothing to it.
+    """Answer with a stream of events; `wait_ms` is ignored.
 
-    The read level holds at the beginning. Raises what is refused before the first byte;
-    ConnectionResetError if the client does not receive what is sent.
+    The consistency level holds at the start. Refusals before the first byte are raised, and so is
+    ConnectionResetError if the client stops reading.
     """
     await reach_level(request, query)
     info = await with_stream(request.context, name, query.stream_id)
@@ -148,7 +148,7 @@ async def _start(request: Request, info: StreamInfo, query: ReadQuery) -> int:
 
 
 def _resumed(request: Request) -> int | None:
-    """Return the offset behind the last one the client has; None if it does not say."""
+    """Return the offset behind `Last-Event-ID`; None without that header."""
     given = request.headers.get("Last-Event-ID")
     if given is None:
         return None
@@ -177,7 +177,7 @@ class EventStream:
         self._query = query
         self._encode = FORMS[media_type]
         self._offset = start
-        """Everything before it was sent, did not match, or is gone."""
+        """Offset below which every record was sent, did not match, or is gone."""
         self._end = end_offset(query)
         self._records_left = query.limit if "limit" in request.parameters else INTEGER_MAX
         self._beat_at = 0.0
@@ -186,7 +186,7 @@ class EventStream:
         await begin(self._request, self.response)
         await self._beat()
         while self._offset < self._end and self._records_left > 0:
-            page = await self._look()
+            page = await self._read()
             if page is not None:
                 try:
                     await self._send(page)
@@ -198,7 +198,7 @@ class EventStream:
             await asyncio.sleep(0)
 
     async def fail(self, error: Exception) -> None:
-        """Tell the client why the stream ends; that the node stops needs no words."""
+        """Send the error as the last event, unless it is only that the node stops."""
         problem = problem_of(error, writes=False)
         request_id = self._request.id
         if not isinstance(error, Problem | ReplicationError):
@@ -206,10 +206,9 @@ class EventStream:
         if problem.code != "shutting_down":
             await self._write(self._encode("error", describe(problem, request_id)))
 
-    async def _look(self) -> Page | None:
-        """Return the next page, waiting for it until a heartbeat is due; None if it has to be
-        asked for again.
-        """
+    async def _read(self) -> Page | None:
+        """Return the next page, waiting until a heartbeat is due; None if the caller must try
+        again."""
         limit = min(self._records_left, _PAGE_RECORDS)
         wanted = msgspec.structs.replace(self._query, limit=limit, max_bytes=INTEGER_MAX)
         count = min(self._info().high_watermark - self._offset, limit)
@@ -236,10 +235,11 @@ class EventStream:
         return None
 
     async def _wait_in_line(self) -> None:
-        """With too many answers under way, streams look again one after the other."""
+        """Wait before the next try; while the answer budget is full, open reads retry one at a
+        time."""
         while True:
             try:
-                async with asyncio.timeout(max(0, self._beat_at - _now())), self._context.line:
+                async with asyncio.timeout(max(0, self._beat_at - _now())), self._context.retrying:
                     await asyncio.sleep(_BUSY_S)
                     return
             except TimeoutError:

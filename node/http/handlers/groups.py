@@ -27,36 +27,35 @@ TTL_MS_MAX: Final = 24 * 3600 * 1000
 
 Member: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 LeaseNumber: TypeAlias = Count | UnsetType | None
-"""A missing lease and null are the same."""
+"""A lease's number; missing and null mean the same."""
 
 
 class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
     offset: Count
-    """Everything below it is done."""
+    """Offset below which all records are done."""
     lease: LeaseNumber = UNSET
     stream_id: str | None = None
     open: Annotated[list[Count], Meta(max_length=LIMITS["open_jobs"].most)] | UnsetType = UNSET
-    """Offsets below it, ascending, of records that are not done after all: workers get them. The
-    lease, which is needed, ends.
-    """
+    """Ascending offsets below `offset` of records that are not done; workers get them. Needs
+    `lease`, and ends that lease."""
 
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
     member: Member
-    """Who asks: a name of its own."""
+    """A name for the consumer that asks, unique in its group."""
     ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] | UnsetType = UNSET
-    """How long the lease is good without being renewed; 30,000 by default."""
+    """Time for which the lease holds without renewal, in ms; 30,000 by default."""
 
 
 class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True):
     lease: LeaseNumber = UNSET
     member: Member | UnsetType = UNSET
-    """Whoever holds it; instead of its number."""
+    """Name of the lease's holder, as an alternative to `lease`."""
 
 
 class Groups(msgspec.Struct):
     groups: list[GroupInfo]
-    """In order of their names."""
+    """The groups, sorted by name."""
 
 
 def lease_number(given: LeaseNumber) -> int | None:
@@ -68,10 +67,10 @@ def _names(request: Request) -> tuple[str, str]:
 
 
 async def put_offset(request: Request, query: WriteQuery, body: CommitBody) -> web.Response:
-    """Commit how far a group has come in a stream.
+    """Commit a group's offset in a stream.
 
-    Everything below `offset` is done, but for records that are named as `open`. Under a lease it
-    does not go back.
+    All records below `offset` are done, except those named in `open`. Under a lease the offset
+    cannot go back.
     """
     group, stream = _names(request)
     lease = lease_number(body.lease)
@@ -87,10 +86,10 @@ async def put_offset(request: Request, query: WriteQuery, body: CommitBody) -> w
 
 
 async def acquire_lease(request: Request, query: LeaseQuery, body: LeaseBody) -> web.Response:
-    """Take or renew the lease on a group's place in a stream.
+    """Take or renew the lease on a group's position in a stream.
 
-    While it is held, nobody else commits there. Its number is larger than all before it, and
-    fences them elsewhere, too.
+    While the lease is held, no other consumer can commit there. Its number is larger than all
+    earlier ones, so it also serves as a fencing token for other systems.
     """
     group, stream = _names(request)
     ttl_ms = TTL_MS_DEFAULT if isinstance(body.ttl_ms, UnsetType) else body.ttl_ms
@@ -108,9 +107,9 @@ async def acquire_lease(request: Request, query: LeaseQuery, body: LeaseBody) ->
 
 
 async def release_lease(request: Request, query: WriteQuery, body: ReleaseBody) -> web.Response:
-    """Give a lease back.
+    """Release a lease.
 
-    One that is not held any more is no error.
+    Releasing one that has already ended is no error.
     """
     group, stream = _names(request)
     lease = lease_number(body.lease)
@@ -125,9 +124,9 @@ async def release_lease(request: Request, query: WriteQuery, body: ReleaseBody) 
 
 
 async def delete_group(request: Request, query: WriteQuery) -> web.Response:
-    """Forget a group with its offsets.
+    """Delete a group with its offsets.
 
-    It is refused while somebody consumes for the group.
+    Refused while the group has consumers or workers.
     """
     context, group = request.context, request.names["group"]
     replica = context.live_replica()
@@ -138,7 +137,7 @@ async def delete_group(request: Request, query: WriteQuery) -> web.Response:
 
 
 async def get_offset(request: Request, query: StreamQuery) -> web.Response:
-    """Say how far a group has come in a stream."""
+    """Get a group's committed offset in a stream."""
     group, stream = _names(request)
     await reach_level(request, query)
     context = request.context
@@ -172,7 +171,7 @@ async def list_groups(request: Request, query: LevelQuery) -> web.Response:
 
 
 def _seen_by(caller: Caller, info: GroupInfo) -> GroupInfo | None:
-    """The group with its positions in streams that this caller may read; None if there are none."""
+    """Return the group with its positions in streams that the caller may read; None if none."""
     positions = [
         each for each in info.streams if caller.may("read", group=info.name, stream=each.stream)
     ]

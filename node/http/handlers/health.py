@@ -14,35 +14,35 @@ from ..answers import answer
 from ..request import Request
 
 DAMAGED_MAX: Final = 10
-"""Damaged places named."""
+"""Limit of the damaged places that an answer names."""
 
 
 class Alive(msgspec.Struct):
     status: Literal["alive"] = "alive"
-    """Always the same."""
+    """Always `alive`."""
 
 
 class Ready(msgspec.Struct, omit_defaults=True):
     status: Literal["ready"]
-    """Always the same: else the answer is a problem."""
+    """Always `ready`; a node that is not ready answers with a problem."""
     damaged: list[DamagedPlace] = []
-    """Records that are being repaired, the first ten places."""
+    """The first ten places with damaged records that are being repaired."""
 
 
 async def livez(request: Request) -> web.Response:
-    """Say that the process works.
+    """Check that the process is alive.
 
-    Also during recovery, and while it stops.
+    Answers during recovery too, and while the node stops.
     """
     return answer(request, Alive())
 
 
 async def readyz(request: Request) -> web.Response:
-    """Say whether the node has a leader and has caught up.
+    """Check that the node has a leader and has caught up.
 
     If not, `reason` says why, and `waits_for` names the nodes that are needed and missing. A node
-    that repairs damaged records serves all the rest, and lists them as `damaged`. Where a token is
-    needed, all but yes or no is for admins.
+    that repairs damaged records serves all others, and lists the damage as `damaged`. On a node
+    that needs tokens, only admins get more than yes or no.
     """
     context = request.context
     reason = why_not_ready(context)

@@ -21,31 +21,31 @@ from ..request import Request, reach_level
 
 class IndexQuery(WriteQuery, frozen=True, kw_only=True):
     replace: Literal[0, 1] = 0
-    """1: build an index of this name anew that is on something else."""
+    """With 1, rebuild an existing secondary index of this name that has another `on`."""
 
 
 class IndexBody(msgspec.Struct, forbid_unknown_fields=True):
     kind: Literal["btree", "bloom"]
-    """`btree`: equality, ranges, prefixes. `bloom`: equality alone; small."""
+    """The kind of index. `btree`: equality, ranges, prefixes. `bloom`: equality alone; small."""
     on: Annotated[str, Meta(min_length=1, max_length=512)]
-    """`key`, `header:NAME`, or `value:/json/pointer`."""
+    """The indexed part of a record: `key`, `header:NAME`, or `value:/json/pointer`."""
 
 
 class Indexes(msgspec.Struct):
     indexes: list[IndexInfo]
-    """In order of their names."""
+    """The stream's secondary indexes, sorted by name."""
 
 
 class AllIndexes(msgspec.Struct):
     streams: dict[str, list[IndexInfo]]
-    """Indexes by the names of their streams."""
+    """Secondary indexes by stream name."""
 
 
 async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web.Response:
-    """Create an index of a stream, or change its kind.
+    """Create a secondary index of a stream, or change its kind.
 
-    It is built while appends go on, by every node for itself. One of that name on something else is
-    left as it is, and the request refused, without `replace`.
+    Every node builds it for itself while appends go on. If an index of this name has another `on`,
+    the request is refused unless `replace` is 1.
     """
     stream, name = _names(request)
     try:
@@ -65,7 +65,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
 
 
 async def delete_index(request: Request, query: WriteQuery) -> web.Response:
-    """Remove an index."""
+    """Remove a secondary index."""
     stream, name = _names(request)
     replica = request.context.live_replica()
     await replica.indexes.drop(stream, name, timeout_s=query.timeout_ms / 1000)
@@ -73,7 +73,7 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
 
 
 async def get_index(request: Request, query: LevelQuery) -> web.Response:
-    """Describe an index, as this node has it."""
+    """Describe a secondary index, as this node has it."""
     stream, name = _names(request)
     await reach_level(request, query)
     context = request.context
@@ -84,7 +84,7 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
 
 
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
-    """List a stream's indexes, as this node has them."""
+    """List a stream's secondary indexes, as this node has them."""
     stream = request.names["stream"]
     await reach_level(request, query)
     context = request.context
@@ -94,7 +94,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
 
 
 async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
-    """List the indexes of all streams, as this node has them."""
+    """List the secondary indexes of all streams, as this node has them."""
     await reach_level(request, query)
     streams: dict[str, list[IndexInfo]] = {}
     for stream, info in request.context.live_replica().indexes.all():

@@ -1,4 +1,4 @@
-"""Jobs: records that many workers of a group share, each record one worker's."""
+"""Jobs: a stream's records, shared among a group's workers so that each goes to one of them."""
 
 from __future__ import annotations
 
@@ -34,19 +34,19 @@ Delay: TypeAlias = Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
 
 
 class Leased(msgspec.Struct, forbid_unknown_fields=True):
-    """Records that came with one answer."""
+    """Jobs that came in one answer."""
 
     lease: Count
-    """As that answer had it."""
+    """The `lease` of the answer that brought the jobs."""
     offsets: Offsets
-    """Of the records."""
+    """Offsets of the jobs' records."""
 
 
 class Failure(Leased, forbid_unknown_fields=True, omit_defaults=True):
     delay_ms: Delay = 0
-    """Nobody gets them before."""
+    """Time before any worker gets the jobs again, in ms."""
     error: str = ""
-    """What a dead letter says of it, in its header `cute-error`; 500 characters."""
+    """Text for the header `cute-error` of a dead letter; cut to 500 characters."""
 
 
 Parts: TypeAlias = Annotated[list[Leased], Meta(max_length=10_000)]
@@ -54,86 +54,85 @@ Parts: TypeAlias = Annotated[list[Leased], Meta(max_length=10_000)]
 
 class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     take: Annotated[int, Meta(ge=0, le=TAKE_MAX)] = 0
-    """How many records the worker wants, at most."""
+    """Most jobs that the worker wants."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
-    """Wait so long for one, but no longer than half of `timeout_ms`."""
+    """Time to wait for a job, in ms; half of `timeout_ms` at most."""
     ahead: bool = False
-    """The worker does not begin at once all that it takes: should it fall silent, only those count
-    as tried that it had named in `begun`. It has to name `suspects` there before it begins them.
-    """
+    """True if the worker prefetches jobs. If it then falls silent, only the jobs that it named in
+    `begun` count as attempted. It must name `suspects` there before it begins them."""
     ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] = TTL_MS_DEFAULT
-    """How long it has them to itself, and those in `kept`, from now."""
+    """Time from now for which the worker owns the new jobs and those in `kept`, in ms."""
     member: Member | UnsetType = UNSET
-    """Its name, for people to read."""
+    """The worker's name, for display."""
     done: Parts = []
-    """It has finished these."""
+    """Jobs that the worker has finished."""
     kept: Parts = []
-    """It still works at these."""
+    """Jobs that the worker is still working on; their time is renewed."""
     begun: Parts = []
-    """Records taken `ahead` that the worker begins now, but for those in `lost` of the answer."""
+    """Jobs taken `ahead` that the worker begins now, except those that the answer lists in `lost`.
+    """
     failed: Annotated[list[Failure], Meta(max_length=10_000)] = []
-    """Others may try these."""
+    """Jobs that failed; any worker may try them again."""
     returned: Parts = []
-    """It did not begin with these: the attempt does not count."""
+    """Jobs that the worker gives back unstarted; the attempt does not count."""
     attempts: Annotated[int, Meta(ge=1, le=1_000_000)] | UnsetType = UNSET
-    """After so many a record becomes a dead letter; goes with `dead_letters`."""
+    """Attempts after which a record becomes a dead letter; needs `dead_letters`."""
     dead_letters: str | UnsetType = UNSET
-    """The stream for these."""
+    """Name of the stream for dead letters; needs `attempts`."""
 
 
 class ResendBody(msgspec.Struct, forbid_unknown_fields=True):
     offset: Count
-    """Offset of the dead letter in the stream that is named."""
+    """Offset of the dead letter in the stream that the path names."""
 
 
 class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
     attempt: int
-    """1 the first time that it is handed out."""
+    """Number of this attempt, from 1."""
     record: R
-    """As a read has it."""
+    """The job's record, as a read returns it."""
 
 
 class Jobs(msgspec.Struct, Generic[R]):
-    """What a worker gets."""
+    """The answer to a worker: its new jobs, and those that it has lost."""
 
     lease: int | None
-    """Say it with what became of these jobs; null: there are none."""
+    """Number of the lease, to send with the outcome of these jobs; null if there are none."""
     expires_in_ms: int
-    """Then others get them, unless they are done, or kept for longer."""
+    """Time until other workers get these jobs, unless they are done or kept, in ms."""
     jobs: Sequence[LeasedJob[R]]
-    """Its own for now, in order of their offsets."""
+    """The jobs that the worker now owns, sorted by offset."""
     lost: list[int]
-    """Records that are not its own any more: it had them for too long, and others got them."""
+    """Offsets of jobs that the worker held for too long and that went to others."""
     offset: int
-    """All records below it are done."""
+    """Offset below which all records are done."""
     term: int
     index: int
     suspects: list[int] | UnsetType = UNSET
-    """Offsets of the jobs with which a worker fell silent before. Missing while a node of an older
-    build is a member, which does not know `ahead` and `begun`.
-    """
+    """Offsets of the jobs whose previous worker fell silent. Missing while a member runs an older
+    build, which does not know `ahead` and `begun`."""
 
 
 class OpenJobs(msgspec.Struct):
     jobs: list[JobInfo]
-    """In order of their offsets."""
+    """The open jobs, sorted by offset."""
     next_offset: int | None
-    """Where to go on; null: there is nothing more."""
+    """The `offset` of the next page; null if there is none."""
 
 
 class OpenQuery(StreamQuery, frozen=True, kw_only=True):
     offset: Count = 0
-    """Where to begin."""
+    """First offset to list."""
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
-    """Records at most."""
+    """Most jobs to list."""
 
 
 async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.StreamResponse:
-    """Say what became of records, and take more to work at.
+    """Report the outcome of jobs, and take new ones.
 
-    Each record is one worker's. If it is silent for `ttl_ms`, others get its records. Those of one
-    key come in their order, one at a time; one with the header `cute-not-before` not before that
-    time, in ms since the epoch. All that is said may be said again.
+    Each record goes to one worker. If that worker is silent for `ttl_ms`, others get its records.
+    Records of one key come in order, one at a time. A record with the header `cute-not-before` does
+    not come before that time, in ms since the Unix epoch. Every report is safe to repeat.
     """
     group, stream = request.names["group"], request.names["stream"]
     context, timeout_s = request.context, query.timeout_ms / 1000
@@ -185,7 +184,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
 
 
 def _dead_letters(body: WorkBody, stream: str) -> DeadLetters | None:
-    """Raises Problem `invalid_request`, `forbidden`."""
+    """Return the body's policy for dead letters. Raises Problem `invalid_request`, `forbidden`."""
     attempts, name = body.attempts, body.dead_letters
     if isinstance(attempts, UnsetType) and isinstance(name, UnsetType):
         return None
@@ -201,9 +200,9 @@ def _dead_letters(body: WorkBody, stream: str) -> DeadLetters | None:
 async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.Response:
     """Send a dead letter again.
 
-    Its record goes to the end of the stream that it came from, with its key and its own headers,
-    and all groups there get it as a new one. The letter stays. The same again appends nothing: the
-    receipt is the first one's, with `duplicate`.
+    Its record is appended to the stream that it came from, with its key and its own headers, and
+    all groups there get it as a new record. The dead letter stays. A repeat appends nothing, and
+    answers the first receipt with `duplicate`.
     """
     receipt = await send_again(
         request.context,
@@ -216,9 +215,10 @@ async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.R
 
 
 async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
-    """List the records that are not done, as far as workers have come.
+    """List the open jobs of a group in a stream.
 
-    That is: taken, delayed, or behind another one of their key.
+    These are the records that workers have reached and not finished: taken, delayed, or waiting
+    behind another record of their key.
     """
     group, stream = request.names["group"], request.names["stream"]
     await reach_level(request, query)

@@ -20,7 +20,7 @@ def voters(status: ClusterStatus) -> Iterator[Metric]:
     )
     yield GaugeMetricFamily(
         "cute_voters_heard",
-        "Of these, the ones that this node hears, itself included. A majority is needed: look"
+        "Voters that this node hears, itself included. A majority is needed: look"
         " closer when no more than that is left.",
         value=len(heard),
     )

@@ -1,7 +1,4 @@
-"""What one node tells: its view of the cluster, its last half hour, and the end of its log.
-
-Any node answers; it asks the one that is meant.
-"""
+"""One node's report: its view of the cluster, its last half hour, and its last log lines."""
 
 from __future__ import annotations
 
@@ -25,24 +22,24 @@ TIMEOUT_S: Final = 1.0
 
 class MemberQuery(Query, frozen=True, kw_only=True):
     since: Count = 0
-    """Only samples and events after this moment, ms since the epoch."""
+    """Only samples and events after this time, ms since the Unix epoch."""
 
 
 class MemberView(msgspec.Struct):
     id: str
-    """The node that tells."""
+    """Id of the node that reports."""
     cluster: ClusterStatus
-    """As it sees it."""
+    """The cluster as that node sees it."""
     samples: list[Sample]
-    """A few figures every 2 s, for half an hour."""
+    """Figures sampled every 2 s over the last half hour."""
     events: list[Line]
-    """Its last log lines."""
+    """The node's last log lines."""
 
 
 async def get_member(request: Request, query: MemberQuery) -> web.Response:
-    """Let one node tell how it is, and how it was.
+    """Get one node's status, recent figures and log lines.
 
-    Any node answers; it asks the one that is meant.
+    Any node answers, by asking the node that is named.
     """
     context, member = request.context, request.names["member"]
     cluster = context.live_replica().status.cluster()

@@ -1,9 +1,9 @@
-"""GET /metrics: what a node knows of itself, in Prometheus' text format.
+"""GET /metrics: a node's metrics in Prometheus' text format.
 
-State is read when somebody asks. Labels have few values, whatever clients do: no path, no client is
-one, and of indexes only those that are furthest behind are told by name.
+State is read at each scrape. Labels have few values, whatever clients do: no path and no client is
+a label, and only the secondary indexes furthest behind are reported by name.
 
-Imported at the first scrape: prometheus_client would take part of every start's time.
+Imported at the first scrape, since prometheus_client would slow down every start.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ async def get_metrics(request: Request) -> web.Response:
 
 
 class NodeCollector(Collector):
-    """During recovery there is no replica to ask: what it would say is left out."""
+    """The collector of a node's metrics; those of the replica are missing during recovery."""
 
     def __init__(self, context: Context, caller: Caller) -> None:
         self._context = context
@@ -54,7 +54,7 @@ class NodeCollector(Collector):
         self._info = {"node": context.config.id, "version": build_version()}
 
     def describe(self) -> Iterable[Metric]:
-        """Return nothing: registering this collector shall not collect."""
+        """Return nothing, so that registering this collector does not collect."""
         return ()
 
     def collect(self) -> Iterator[Metric]:
@@ -65,7 +65,7 @@ class NodeCollector(Collector):
         ready = why_not_ready(context) is None
         yield _gauge(
             "cute_ready",
-            "It has a leader and has caught up, as /readyz says. Look closer when it is 0 for"
+            "The node has a leader and has caught up, as /readyz says. Look closer when it is 0 for"
             " longer than a restart takes.",
             ready,
         )
@@ -224,7 +224,7 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
     if measures.checkpoint_s is not None:
         yield _gauge(
             "cute_checkpoint_seconds",
-            "How long the last one took. Look closer when it is as long as checkpoint_period.",
+            "Duration of the last checkpoint. Look closer when it is as long as checkpoint_period.",
             measures.checkpoint_s,
         )
     yield _gauge("cute_streams", "Streams.", vitals.stream_count)
@@ -261,25 +261,27 @@ def _compaction(vitals: Vitals) -> Iterator[Metric]:
     measures = vitals.measures
     yield _counter(
         "cute_compaction_read_bytes",
-        "Read to find out what may go, and to make new segments. If it rises by"
+        "Bytes that compaction read, to plan and to merge. If it rises by"
         " compaction_bytes_per_s all the time, compaction has no rest.",
         measures.compacted_bytes,
     )
     yield _counter(
         "cute_compaction_written_bytes",
-        "Of the segments it made here. If it is much for few removed records,"
+        "Bytes of the segments that compaction wrote. If it is much for few removed records,"
         " min.cleanable.dirty.ratio is low.",
         measures.compaction_written_bytes,
     )
-    yield _counter("cute_compaction_runs", "Runs of segments it made one of.", measures.compactions)
+    yield _counter(
+        "cute_compaction_runs", "Runs of segments merged into one.", measures.compactions
+    )
     yield _counter(
         "cute_compaction_removed_records",
-        "Records it removed.",
+        "Records that compaction removed.",
         measures.compaction_removed_records,
     )
     yield _counter(
         "cute_compaction_seconds",
-        "Time of its steps, the wait for the streams' thread included.",
+        "Time spent in compaction, the wait for the streams' worker thread included.",
         measures.compaction_s,
     )
     yield _gauge(
@@ -318,28 +320,28 @@ def _damage(vitals: Vitals) -> Iterator[Metric]:
     measures = vitals.measures
     yield _counter(
         "cute_damaged_checkpoints",
-        "Found damaged and written anew. If it rises, this node's disk loses bytes.",
+        "Checkpoints found damaged and rewritten. If it rises, this node's disk loses bytes.",
         measures.damaged_checkpoints,
     )
     yield _gauge(
         "cute_damaged_places",
-        "Places to mend in segments. Look closer when it is not 0 for minutes.",
+        "Places to repair in segments. Look closer when it is not 0 for minutes.",
         vitals.damaged_places,
     )
     yield _gauge(
         "cute_unmended_places",
-        "Of these, the ones no other node could help with so far. /readyz names each, and"
+        "Damaged places that no other node could repair so far. /readyz names each, and"
         " what became of the copies.",
         vitals.unrepaired_places,
     )
     yield _counter(
         "cute_repaired_bytes",
-        "Written in the place of damaged ones. If it rises, this node's disk loses bytes.",
+        "Bytes written over damaged ones. If it rises, this node's disk loses bytes.",
         measures.repaired_bytes,
     )
     yield _counter(
         "cute_scrubbed_bytes",
-        "Read in the background, for damage. It stands still for scrub_pause at most.",
+        "Bytes read in the background to find damage. It stands still for scrub_pause at most.",
         measures.scrubbed_bytes,
     )
 

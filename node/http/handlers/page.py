@@ -1,7 +1,7 @@
-"""The page for people, `/`, and the files it is made of: what lies in `node/page/`, as it is.
+"""The web page at `/`, and its files: those in `node/page/`, served unchanged.
 
-Everything comes from the node, so it works without the internet. Its browser runs and loads nothing
-else, and asks nobody but the nodes of this cluster.
+Everything comes from the node, so the page works without the internet. Its content security policy
+lets the browser load nothing else, and connect only to the nodes of this cluster.
 """
 
 from __future__ import annotations
@@ -43,12 +43,12 @@ class File(NamedTuple):
 
 
 async def get_page(request: Request) -> web.Response:
-    """GET /"""
+    """Serve `/`."""
     return await _page(request, "index.html")
 
 
 async def get_reference(request: Request) -> web.Response:
-    """GET /docs: the HTTP API to read and to try."""
+    """Serve `/docs`: the HTTP API to read and to try."""
     return await _page(request, "reference.html")
 
 
@@ -59,17 +59,17 @@ async def _page(request: Request, name: str) -> web.Response:
 
 
 def policy(request: Request) -> str:
-    """Return what a page may run, load, and ask."""
+    """Return the Content-Security-Policy of the node's pages."""
     return " ".join([_POLICY, *sorted(origins_of_nodes(request.context))])
 
 
 async def get_openapi(request: Request) -> web.Response:
-    """Get this document."""
+    """Get this OpenAPI document."""
     return await _answer(request, "openapi.json")
 
 
 async def get_file(request: Request) -> web.Response:
-    """GET /page/{file}"""
+    """Serve `/page/{file}`."""
     return await _answer(request, request.names["file"])
 
 
@@ -92,7 +92,7 @@ async def _answer(request: Request, name: str) -> web.Response:
 
 @cache
 def _files() -> Mapping[str, File]:
-    """Return all files by their paths below the folder; nothing else can be asked for."""
+    """Return all files by their paths in the folder; no other path can be served."""
     files = {}
     for path in sorted(_FOLDER.rglob("*")):
         if path.suffix in _TYPES:

@@ -16,23 +16,23 @@ from ..request import Request
 
 class ProducerBody(msgspec.Struct, forbid_unknown_fields=True):
     name: Annotated[str, Meta(min_length=1, max_length=PRODUCER_CHARS_MAX)] | UnsetType = UNSET
-    """Fences whoever registered under it before."""
+    """A name for the producer. Registering it fences its previous holder."""
 
 
 class Registered(msgspec.Struct):
     id: int
-    """The producer's."""
+    """The producer's id."""
     epoch: int
-    """Larger than that of whoever had the name before."""
+    """The producer's epoch, larger than that of the name's previous holder."""
 
 
 async def register_producer(
     request: Request, query: WriteQuery, body: ProducerBody
 ) -> web.Response:
-    """Register a producer, whose appends happen once.
+    """Register a producer, whose appends are idempotent.
 
-    It numbers its batches from 0 for each stream. A `name` fences whoever registered under it
-    before: their appends are refused.
+    The producer numbers its batches from 0 in each stream. A `name` fences the producer that
+    registered it before, whose appends are then refused.
     """
     if not isinstance(body.name, UnsetType):
         request.caller.check("write", group=body.name)

@@ -48,7 +48,7 @@ from .events import follow_records, stream_type
 from .records import SLICE_RECORDS
 
 Why: TypeAlias = Literal["until", "filtered", "start_of_log", "end_of_log", "compacted"]
-"""Why no record came."""
+"""The reason that a page is empty."""
 
 
 class RecordPage(msgspec.Struct, Generic[R]):
@@ -56,26 +56,27 @@ class RecordPage(msgspec.Struct, Generic[R]):
     id: str
     records: Sequence[R]
     next_offset: int
-    """Where to go on."""
+    """The `offset` of the next read."""
     log_start_offset: int
     high_watermark: int
     index: int
     term: int
     lag_ms: int
     why: Why | UnsetType
-    """Of an empty page: why no record came."""
+    """The reason that the page is empty; missing if it has records."""
     partitions: list[str] | UnsetType
-    """Names, of a stream with several. The records are of the one that was asked for."""
+    """Names of the stream's partitions, if it has several. The records are from the one asked for.
+    """
 
 
 async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse:
     """Read records from an offset or a time on, or follow a stream.
 
-    Without `offset` and `timestamp` it begins with the oldest record; `next_offset` is where to go
-    on. With `Accept: text/event-stream` or `application/x-ndjson` the answer stays open: events
-    `record`, `gap`, `heartbeat` and, as the last one, `error`. `application/vnd.cute.batch`
-    answers whole batches as they are stored, whose records meant are those of [`Cute-Offset`,
-    `Cute-Next-Offset`).
+    Without `offset` and `timestamp` the read begins at the oldest record; the next one goes on at
+    `next_offset`. With `Accept: text/event-stream` or `application/x-ndjson` the answer stays open,
+    with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
+    `application/vnd.cute.batch` answers whole batches as they are stored, of which the records in
+    [`Cute-Offset`, `Cute-Next-Offset`) count.
     """
     name = request.names["stream"]
     _check(request, query)
@@ -121,7 +122,7 @@ def _check(request: Request, query: ReadQuery) -> None:
 
 
 def _cost_us(request: Request, info: StreamInfo, query: ReadQuery) -> int:
-    """Return what it takes to answer with all that is there now, and asked for."""
+    """Estimate the processor time of answering the query with the records that exist now."""
     if prefers_batches(request):
         return PAGE_US
     start, end = info.log_start_offset, info.high_watermark
@@ -205,7 +206,7 @@ async def _describe(
 async def answered(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
-    """Return the records as msgpack or JSON takes them, whichever the client prefers."""
+    """Return the records ready for msgpack or JSON, whichever the client prefers."""
     if prefers_msgpack(request):
         return [as_packed(each) if HEADER_LIST in each.headers else each for each in records]
     texts: list[TextRecord] = []
@@ -217,7 +218,7 @@ async def answered(
 
 
 def _why(query: ReadQuery, page: Page) -> Why:
-    """Say why no record came: the range is empty, none of it matched, or there is no more (yet)."""
+    """Return why the page is empty: an empty range, no match, or the end of the stream."""
     if query.order == "desc":
         if page.next_offset < page.start:
             return "filtered"

@@ -1,4 +1,4 @@
-"""Appending records over HTTP, and asking what became of an idempotency key."""
+"""Appending records over HTTP, and looking up the receipt of an idempotency key."""
 
 from __future__ import annotations
 
@@ -30,11 +30,12 @@ from ..bodies import BATCHES
 from ..request import Request
 
 SLICE_RECORDS: Final = 1000
-"""After converting so many, let others run."""
+"""Records converted between two yields to the event loop."""
 
 
 class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """Text as it is; other bytes as base64 under the other name. A null value is a tombstone."""
+    """A record to append. Text goes as it is, other bytes as base64 in `key_b64` and `value_b64`. A
+    null value is a tombstone."""
 
     key: str | UnsetType | None = UNSET
     key_b64: str | UnsetType = UNSET
@@ -42,38 +43,37 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     value_b64: str | UnsetType = UNSET
     headers: dict[str, str] | UnsetType = UNSET
     header_list: list[tuple[str, str | dict[str, str] | None]] | UnsetType = UNSET
-    """In the place of `headers`: pairs of name and value, for those that are bytes, which are
-    `{"b64": …}`, null, or several of one name.
-    """
+    """Headers as pairs of name and value, instead of `headers`: for values that are bytes (`{"b64":
+    …}`) or null, and for repeated names."""
     timestamp: Count | Annotated[datetime, Meta(tz=True)] | UnsetType = UNSET
-    """ms since the Unix epoch, or ISO 8601 with a time zone."""
+    """The record's time: ms since the Unix epoch, or ISO 8601 with a time zone."""
 
 
 class MsgpackRecord(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes as they are; a str is its UTF-8. msgspec takes no union of the two: decoded by hand."""
+    """A record to append, in msgpack. Key and value are bin, or str for its UTF-8 bytes."""
 
-    value: msgspec.Raw
+    value: msgspec.Raw  # msgspec takes no union of bytes and str, so both are decoded by hand
     key: msgspec.Raw | UnsetType = UNSET
     headers: dict[str, str] | UnsetType = UNSET
     header_list: list[tuple[str, Any]] | UnsetType = UNSET
-    """Pairs as in JSON, with bytes as they are: text, binary or nil."""
+    """Headers as pairs of name and value, as in JSON; a value is text, binary or nil."""
     timestamp: Count | UnsetType = UNSET
 
 
 class Producer(msgspec.Struct, forbid_unknown_fields=True):
     id: Count
-    """As `POST /v1/producers` answered it."""
+    """The producer's id, from `POST /v1/producers`."""
     epoch: Annotated[int, Meta(ge=0, le=2**32 - 1)]
-    """As well."""
+    """The producer's epoch, from `POST /v1/producers`."""
     sequence: Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
     """Number of this batch among the producer's in this stream, from 0."""
 
 
 class AppendBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     condition: Condition | UnsetType = msgspec.field(name="if", default=UNSET)
-    """Append only if this holds."""
+    """A condition; the append is refused unless it holds."""
     producer: Producer | UnsetType = UNSET
-    """Append this batch once, however often it is sent."""
+    """The producer's stamp, with which the batch is appended once however often it is sent."""
 
 
 class JsonAppend(AppendBody, kw_only=True):
@@ -125,7 +125,7 @@ def _bytes(
 
 
 def _check_due(headers: Mapping[str, str], position: int) -> None:
-    """Refuse a time that workers would not understand."""
+    """Refuse a `cute-not-before` header that is no valid time."""
     name = due_header(headers)
     try:
         if name is not None:
@@ -181,9 +181,10 @@ async def append_records(
 ) -> web.Response:
     """Append records, all or none.
 
-    A 200 means: on the disks of a majority, at these offsets, for ever. To be able to send it
-    again when the outcome is unknown, give it an `Idempotency-Key` or a producer's sequence: it is
-    appended once. `application/vnd.cute.batch` takes a batch that the client has packed.
+    A 200 means that the records are on the disks of a majority, at these offsets, for ever. To
+    retry safely after an unknown outcome, send an `Idempotency-Key` or a producer's sequence: the
+    records are appended once. `application/vnd.cute.batch` takes a batch that the client has
+    packed.
     """
     stream = request.names["stream"]
     key = idempotency_key(request)
@@ -213,7 +214,7 @@ def _sent(query: AppendQuery, stream: str, key: str | None, body: bytes) -> Sent
 
 
 async def to_records(body: JsonAppend | MsgpackAppend) -> list[Record]:
-    """Convert piece by piece, so that a large body does not keep heartbeats waiting."""
+    """Convert the body's records in slices, so that a large body does not delay heartbeats."""
     records: list[Record] = []
     for start in range(0, len(body.records), SLICE_RECORDS):
         if start:
@@ -257,7 +258,7 @@ def build_append(
 
 
 async def check_newest(context: Context, body: JsonAppend | MsgpackAppend, batch: Append) -> None:
-    """Refuse seconds in JSON, which people write: older clients send msgpack, and go on."""
+    """Refuse timestamps in seconds, in JSON only: released clients send msgpack and must go on."""
     newest = batch.max_timestamp or 0
     if isinstance(body, JsonAppend) and looks_like_seconds(newest):
         info = context.live_replica().reads.stream(batch.stream)
@@ -275,9 +276,9 @@ def idempotency_key(request: Request) -> str | None:
 
 
 async def get_receipt(request: Request, query: Query) -> web.Response:
-    """Find out what became of an append, by its `Idempotency-Key`.
+    """Get the receipt of an append by its `Idempotency-Key`.
 
-    Right on every node, also after an append whose outcome is unknown.
+    The answer is linearizable on every node, so it settles an append whose outcome is unknown.
     """
     name = request.names["stream"]
     key = checked_key(request.names["key"], "key")

@@ -1,7 +1,7 @@
-"""The runbooks, `docs/runbooks.md` and what lies below `docs/runbooks/`, as pages for browsers.
+"""The runbooks, `docs/runbooks.md` and `docs/runbooks/`, as pages for browsers.
 
-They are served under the paths that `cute doctor`, alerts and logs name, from the package itself:
-who is in trouble may have no internet and no checkout.
+They are served from the package itself, under the paths that `cute doctor`, alerts and logs name:
+an operator in trouble may have no internet and no checkout.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ _PAGE: Final = """<!doctype html>
 
 
 async def get_runbook(request: Request) -> web.Response:
-    """GET /docs/runbooks.md, /docs/runbooks/{file}"""
+    """Serve `/docs/runbooks.md` and `/docs/runbooks/{file}`."""
     pages = await asyncio.to_thread(_pages)
     text = pages.get(request.path)
     if text is None:

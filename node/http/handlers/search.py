@@ -1,4 +1,4 @@
-"""Searches: records by what an index is on, and the newest one of a key."""
+"""Searches: records by a secondary index, and the newest record of a key."""
 
 from __future__ import annotations
 
@@ -25,67 +25,64 @@ from ..request import Request, partitions_of, reach_level
 from .reads import answered
 
 PAGE_BYTES_MAX: Final = 1 << 20
-"""Of keys, values and headers; one record may be larger."""
+"""Limit of a page's keys, values and headers; a single record may be larger."""
 _HELD_BYTES: Final = 2 * PAGE_BYTES_MAX
 
 
 class SearchQuery(StreamQuery, frozen=True, kw_only=True):
     index: str
-    """Name of an index."""
+    """Name of a secondary index."""
     eq: str | UnsetType = UNSET
-    """The value itself, of a `type`."""
+    """Find this exact value, read as `type` says."""
     ge: str | UnsetType = UNSET
-    """Values from here on."""
+    """Find values at or above this one."""
     lt: str | UnsetType = UNSET
-    """Values below this one."""
+    """Find values below this one."""
     prefix: str | UnsetType = UNSET
-    """Texts that begin like this."""
+    """Find texts with this prefix."""
     type: TermType = "auto"
-    """Type of `eq`, `ge` and `lt`. `text`: texts, as they stand. `json`: what they say in JSON,
-    `4711` a number and `"4711"` a text. `auto`: on a `value:` index what they say in JSON, if they
-    are some; else texts.
-    """
+    """Type of `eq`, `ge` and `lt`. `text`: literal text. `json`: a JSON value, so `4711` is a
+    number and `"4711"` a text. `auto`: JSON on a `value:` index if it parses, else text."""
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 500
-    """Records at most."""
+    """Most records to return."""
     cursor: str | UnsetType = UNSET
-    """Where to go on, from the page before."""
+    """The `cursor` of the previous page."""
     order: Literal["asc", "desc"] = "asc"
-    """By offset with `eq`, else by value; `desc` turns it around."""
+    """Order of the results: by offset with `eq`, else by value; `desc` reverses it."""
 
 
 class KeyQuery(StreamQuery, frozen=True, kw_only=True):
     as_of: Count | UnsetType = UNSET
-    """The newest record at or below this offset."""
+    """Consider only records at or below this offset."""
 
 
 class SearchPage(msgspec.Struct, Generic[R]):
-    """A page of what a search finds."""
+    """A page of search results."""
 
     stream: str
     id: str
     records: Sequence[R]
     cursor: str | None
-    """Where to go on, on any node; null: there is nothing more. A page may be short, even empty,
-    and have one.
-    """
+    """The cursor of the next page, valid on any node; null at the end. A short or empty page may
+    still have one."""
     coverage: float
-    """Share of the stream that the index covers on this node, 0 to 1."""
+    """Share of the stream that the secondary index covers on this node, 0 to 1."""
     log_start_offset: int
     high_watermark: int
     index: int
     term: int
     lag_ms: int
     types: dict[str, str]
-    """The type of `eq`, `ge` and `lt` as they were taken: `text`, `number`, `boolean` or `null`."""
+    """The types that `eq`, `ge` and `lt` were read as: `text`, `number`, `boolean` or `null`."""
     partitions: list[str] | UnsetType
-    """Names, of a stream with several. Only the one that was asked for is searched."""
+    """Names of the stream's partitions, if it has several. Only the one asked for is searched."""
 
 
 async def search_records(request: Request, query: SearchQuery) -> web.StreamResponse:
-    """Find records by what an index is on.
+    """Find records by a secondary index.
 
-    Give `eq`, `prefix`, or `ge` and `lt`, of which one is enough. Right also while the index is
-    being built.
+    Give `eq`, `prefix`, or one or both of `ge` and `lt`. The results are correct even while the
+    index is being built.
     """
     name = request.names["stream"]
     index = checked_index("index", query.index)
@@ -120,7 +117,7 @@ async def _search(
 
 
 async def _reach(request: Request, query: SearchQuery, cursor: str | None) -> None:
-    """Who goes on at a cursor sees no less than the page before, on whichever node."""
+    """Wait until this node is as fresh as the query wants, and as the cursor's page was."""
     if cursor is not None:
         shown = request.context.live_replica().indexes.cursor_index(cursor)
         after = shown if isinstance(query.after, UnsetType) else max(shown, query.after)
@@ -129,7 +126,7 @@ async def _reach(request: Request, query: SearchQuery, cursor: str | None) -> No
 
 
 def _asked(request: Request, query: SearchQuery) -> Asked:
-    """Terms are bytes: a key need not be UTF-8."""
+    """Return the search terms, as bytes: a key need not be UTF-8."""
     terms = {
         name: text.encode(errors="surrogateescape")
         for name, text in request.parameters.items()

@@ -1,4 +1,4 @@
-"""Metrics of the replicated state: its limits, and the indexes of its streams."""
+"""Metrics of the replicated state: its limits, and its secondary indexes."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ....replication.replica import Replica
 from ...requests.admission.access import Caller
 
 INDEXES_TOLD: Final = 20
-"""Indexes that are measured by name: those furthest behind."""
+"""Count of secondary indexes reported by name: those furthest behind."""
 
 
 def limits(replica: Replica) -> Iterator[Metric]:
@@ -21,7 +21,7 @@ def limits(replica: Replica) -> Iterator[Metric]:
         " each has a limit of its own. Look closer from 80 % of cute_limit on.",
         labels=("limit",),
     )
-    most = GaugeMetricFamily("cute_limit", "How much there may be of it.", labels=("limit",))
+    most = GaugeMetricFamily("cute_limit", "The limit for cute_limit_used.", labels=("limit",))
     for limit in replica.status.limits():
         used.add_metric((limit.name,), limit.used)
         most.add_metric((limit.name,), limit.limit)
@@ -39,8 +39,8 @@ def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
     )
     ready = GaugeMetricFamily(
         "cute_index_ready",
-        "It has caught up since the node started. Look closer when that takes longer than to"
-        " read its stream.",
+        "The secondary index has caught up since the node started. Look closer when that takes"
+        " longer than to read its stream.",
         labels=("stream", "index"),
     )
     records = CounterMetricFamily(
@@ -63,7 +63,7 @@ def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
     )
     yield CounterMetricFamily(
         "cute_filter_segments_skipped",
-        "Of these, those not read for it. If they are few, most keys are everywhere, and a"
+        "Segments that a Bloom filter ruled out. If they are few, most keys are everywhere, and a"
         " btree index finds them.",
         value=counts.skipped,
     )

@@ -1,4 +1,4 @@
-"""Streams: create, look at, list, alter, trim, delete."""
+"""Streams: create, describe, list, alter, trim, delete."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from ..request import Request, partitions_of, reach_level
 class StreamBody(msgspec.Struct, forbid_unknown_fields=True):
     config: dict[str, Given] | msgspec.UnsetType = msgspec.UNSET
     partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] | msgspec.UnsetType = msgspec.UNSET
-    """How many Kafka's clients share out among consumers; 1 by default."""
+    """Number of partitions, which Kafka's clients share among consumers; 1 by default."""
 
 
 class AlterBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -47,19 +47,19 @@ class TrimBody(msgspec.Struct, forbid_unknown_fields=True):
 class Trimmed(msgspec.Struct):
     log_start_offset: int
     partitions: list[str] | msgspec.UnsetType
-    """Names, of a stream with several. Only the one that was asked for is trimmed."""
+    """Names of the stream's partitions, if it has several. Only the one asked for is trimmed."""
 
 
 class Streams(msgspec.Struct):
     streams: list[StreamInfo]
-    """In order of their names."""
+    """The streams, sorted by name."""
 
 
 async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> web.Response:
-    """Create a stream, or find it there.
+    """Create a stream, unless it exists.
 
-    The same again answers 200, also after somebody altered its settings: each may be what it was
-    when the stream was made, or what it is now. With others it is refused: `PATCH` changes them.
+    A repeat answers 200, even after the stream was altered: each setting may have its original or
+    its current value. Other values are refused; `PATCH` changes them.
     """
     given = {} if isinstance(body.config, msgspec.UnsetType) else body.config
     if request.context.stream_config(request.names["stream"]):
@@ -95,7 +95,7 @@ async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> w
 def _differences(
     wanted: StreamConfig, config: StreamConfig, first_config: StreamConfig | None
 ) -> dict[str, Difference]:
-    """Return the settings that are not what is wanted, nor were before somebody altered them."""
+    """Return the settings whose wanted value is neither the current nor the original one."""
     there = whole_stream_config(config)
     first = there if first_config is None else whole_stream_config(first_config)
     return {
@@ -108,7 +108,7 @@ def _differences(
 async def patch_stream(request: Request, query: WriteQuery, body: AlterBody) -> web.Response:
     """Change settings of a stream.
 
-    Those that are not named stay as they are.
+    Settings that are not named stay as they are.
     """
     try:
         changes = parse_stream_config(body.config)
@@ -148,7 +148,7 @@ async def trim_stream(request: Request, query: WriteQuery, body: TrimBody) -> we
 async def delete_stream(request: Request, query: WriteQuery) -> web.Response:
     """Delete a stream with its records.
 
-    Another one may have the name afterwards; its `id` is another, too.
+    A new stream may take the name afterwards; it gets another `id`.
     """
     replica = request.context.live_replica()
     await replica.writes.delete_stream(request.names["stream"], timeout_s=query.timeout_ms / 1000)

@@ -1,4 +1,4 @@
-"""Tokens by which clients say who they are."""
+"""Tokens, with which clients authenticate."""
 
 from __future__ import annotations
 
@@ -18,69 +18,69 @@ from ..answers import answer
 from ..request import Request, reach_level
 
 PREFIX: Final = "cute_"
-"""By it people, and tools that look for secrets in the wrong places, know what it is."""
+"""The prefix of every token, by which people and secret scanners recognise one."""
 _SECRET_BYTES: Final = 32
 _NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", re.ASCII)
 Pattern: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9.*-][A-Za-z0-9._*-]{0,248}\Z")]
-"""A name; `*` stands for any part of one."""
+"""A pattern of names, in which `*` matches any characters."""
 Patterns: TypeAlias = Annotated[list[Pattern], Meta(max_length=100)]
 PerSecond: TypeAlias = Annotated[int, Meta(ge=1, le=2**53)]
 
 
 class QuotaBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
-    """What a token may use of each node."""
+    """A token's rate limits, on each node."""
 
     bytes_per_s: PerSecond | None = None
-    """Of bodies, answers and followed records, in and out; null: as many as it likes."""
+    """Bytes a second of bodies, answers and followed records, in and out; null: no limit."""
     requests_per_s: PerSecond | None = None
-    """Null: as many as it likes."""
+    """Requests a second; null: no limit."""
 
 
 class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
     name: str
     role: Role
-    """`read`; `write` also appends, commits, takes leases and creates streams that match; `admin`
-    does everything.
-    """
+    """The token's role. `read` reads; `write` also appends, commits, takes leases and creates
+    streams that match; `admin` does everything."""
     streams: Patterns | UnsetType = UNSET
-    """Patterns of the streams it is for, in which `*` stands for anything; by default all."""
+    """Patterns of the streams that the token may use, in which `*` matches anything; by default
+    all."""
     groups: Patterns | UnsetType = UNSET
-    """Patterns of groups, and of producers that have a name."""
+    """Patterns of the groups and producer names that the token may use."""
     expires_in_ms: Annotated[int, Meta(ge=1, le=2**47)] | UnsetType | None = UNSET
-    """After so long it is no good any more; by default never."""
+    """The token's lifetime in ms; by default unlimited."""
     quota: QuotaBody | UnsetType | None = UNSET
-    """What it may use of each node."""
+    """The token's rate limits, on each node."""
 
 
 class Created(msgspec.Struct):
     name: str
     token: str
-    """The secret. Nobody can ask for it again."""
+    """The secret. It is shown only this once."""
 
 
 class TokenInfo(msgspec.Struct):
     name: str
     role: Role
-    """`read`, `write` or `admin`."""
+    """The token's role: `read`, `write` or `admin`."""
     streams: tuple[str, ...]
-    """Patterns of the streams it is for."""
+    """Patterns of the streams that the token may use."""
     groups: tuple[str, ...]
-    """Patterns of groups, and of producers that have a name."""
+    """Patterns of the groups and producer names that the token may use."""
     expires_at: Count | None
-    """When it ends, ms since the Unix epoch; null: never."""
+    """Time of expiry, ms since the Unix epoch; null: never."""
     quota: QuotaBody
-    """What it may use of each node."""
+    """The token's rate limits, on each node."""
 
 
 class Tokens(msgspec.Struct):
     tokens: list[TokenInfo]
-    """In the order in which they were made."""
+    """The tokens, in order of creation."""
 
 
 async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> web.Response:
-    """Make a token, and show it this once.
+    """Create a token, and show its secret this once.
 
-    Without an answer nobody has it: revoke it, and make another one.
+    If the answer is lost, so is the secret: revoke the token and create another.
     """
     if not _NAME.fullmatch(body.name) or body.name in OWN_NAMES:
         raise invalid("name", "letters, digits and . _ - up to 128; not root or anonymous")
@@ -122,7 +122,7 @@ async def list_tokens(request: Request, query: LevelQuery) -> web.Response:
 
 
 async def revoke_token(request: Request, query: WriteQuery) -> web.Response:
-    """Revoke a token: within a second no node takes it any more."""
+    """Revoke a token; within a second no node accepts it."""
     tokens = request.context.live_replica().tokens
     await tokens.revoke(request.names["token"], timeout_s=query.timeout_ms / 1000)
     return web.Response(status=204)

@@ -31,7 +31,7 @@ from .records import (
 )
 
 PARTS_MAX: Final = 100
-"""Appends, and as many commits."""
+"""Limit of a transaction's appends, of its commits, and of its groups of jobs."""
 
 
 class JsonPart(JsonAppend, kw_only=True):
@@ -46,43 +46,43 @@ class CommitPart(msgspec.Struct, forbid_unknown_fields=True):
     group: str
     stream: str
     offset: Count
-    """Everything below it is done."""
+    """Offset below which all records are done."""
     lease: LeaseNumber = UNSET
     stream_id: str | None = None
 
 
 class JobsPart(msgspec.Struct, forbid_unknown_fields=True):
-    """Records of a worker's that are done with it; refused if one is not its own any more."""
+    """Jobs that the transaction finishes; it is refused if the worker has lost one of them."""
 
     group: str
     stream: str
     lease: Count
-    """As the answer had it that they came with."""
+    """The `lease` of the answer that brought the jobs."""
     offsets: Annotated[list[Count], Meta(max_length=10_000)]
-    """Of the records."""
+    """Offsets of the jobs' records."""
 
 
 class TxBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     commits: Annotated[list[CommitPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
     """Offsets to commit."""
     jobs: Annotated[list[JobsPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
-    """Records that a worker is done with."""
+    """Jobs to finish."""
 
 
 class JsonTx(TxBody, kw_only=True):
     appends: Annotated[list[JsonPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
-    """Batches, each to its stream."""
+    """Batches to append, each to its stream."""
 
 
 class MsgpackTx(TxBody, kw_only=True):
     appends: Annotated[list[MsgpackPart], Meta(max_length=PARTS_MAX)] | UnsetType = UNSET
-    """Batches, each to its stream."""
+    """Batches to append, each to its stream."""
 
 
 async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx) -> web.Response:
     """Append to streams, commit offsets and finish jobs, all or nothing.
 
-    What is refused names the `part` it is about.
+    A refusal names the `part` that caused it.
     """
     key = idempotency_key(request)
     context = request.context
@@ -110,7 +110,7 @@ def _check_access(
     commits: Sequence[CommitPart],
     jobs: Sequence[JobsPart],
 ) -> None:
-    """All parts, before anything is looked at."""
+    """Check the caller's rights to all parts, before a refusal can reveal anything about one."""
     for at, append in enumerate(appends):
         with _blamed_on("appends", at):
             caller.check("write", stream=append.stream)

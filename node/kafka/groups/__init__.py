@@ -1,1 +1,1 @@
-"""Groups of Kafka's consumers: who is a member, and how they agree."""
+"""Kafka's consumer groups: membership and rebalancing."""

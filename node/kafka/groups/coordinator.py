@@ -1,4 +1,4 @@
-"""The groups whose members this node knows, because it leads."""
+"""The coordinator of all consumer groups, which is the Raft leader."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from ..protocol.errors import (
 from .group import EMPTY, Group
 
 MEMBERS_BYTES_MAX: Final = 32 * MiB
-"""What all members together may have said of themselves, and been assigned: enough for 10,000."""
+"""Limit of all members' metadata and assignments together: enough for 10,000 members."""
 GROUPS_MAX: Final = 10_000
-"""Beyond that those are forgotten that have no members."""
-_LOOK_S: Final = 0.1
-"""So often it is looked whether this node still leads, while members wait for each other."""
+"""Limit of groups; at the limit, empty ones are forgotten."""
+_WATCH_S: Final = 0.1
+"""Interval of the check that this node still leads, while it has groups."""
 
 
 class Coordinator:
@@ -32,11 +32,11 @@ class Coordinator:
         self._groups: dict[str, Group] = {}
         self.room = Budget("members of groups", MEMBERS_BYTES_MAX)
         self._term = 0
-        """In which this node led when they were made."""
+        """The term in which the groups were made."""
         self._watch: asyncio.TimerHandle | None = None
 
     def groups(self) -> Mapping[str, Group]:
-        """Raises Refusal if another node has them."""
+        """Return the groups by name. Raises Refusal if another node leads."""
         self.check_leading()
         return self._groups
 
@@ -53,7 +53,7 @@ class Coordinator:
                 self._make_room()
             group = self._groups[name] = Group(name, self.room)
             if self._watch is None:
-                self._look()
+                self._watch_leadership()
         return group
 
     def remove(self, name: str) -> bool:
@@ -70,7 +70,7 @@ class Coordinator:
             raise Refusal(GROUP_FULL, "there are too many groups with members")
 
     def check_leading(self) -> None:
-        """Raises Refusal; Problem while this node has not begun."""
+        """Raise Refusal unless this node leads, Problem while it recovers; forget stale groups."""
         status = self._context.live_replica().status
         if self._groups and (not status.is_leader or status.term != self._term):
             self._forget()
@@ -83,10 +83,10 @@ class Coordinator:
         for group in groups.values():
             group.end(Refusal(NOT_COORDINATOR, "another node leads"))
 
-    def _look(self) -> None:
-        """Members that wait hear soon that they do so in vain."""
+    def _watch_leadership(self) -> None:
+        """Check leadership periodically, so that waiting members soon hear that it has moved."""
         with contextlib.suppress(Refusal, Problem):
             self.check_leading()
         self._watch = None
         if self._groups:
-            self._watch = asyncio.get_running_loop().call_later(_LOOK_S, self._look)
+            self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._watch_leadership)

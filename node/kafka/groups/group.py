@@ -1,4 +1,4 @@
-"""One group's members, and how they agree on who reads what: Kafka's classic protocol.
+"""One group's members, and how they agree on assignments: Kafka's classic rebalance protocol.
 
     EMPTY ──join──> JOINING ──all have joined, or the time is over──> SYNCING ──the leader's
       ^               ^  │                                              │       assignment──> STABLE
@@ -8,9 +8,8 @@
 A member that is silent for longer than its session is gone. One with an instance id is *static*: it
 comes back under that name within its session, and nobody has to stop for it.
 
-Nothing here is replicated. When another node leads, members join again there, as if the others had
-called them to agree anew. Until they have, the offsets of what they did are taken from all who were
-members before.
+Nothing here is replicated. When another node leads, members join again there, as in any rebalance.
+Until it completes, offset commits are accepted from all former members.
 """
 
 from __future__ import annotations
@@ -39,29 +38,29 @@ JOINING: Final = "PreparingRebalance"
 SYNCING: Final = "CompletingRebalance"
 STABLE: Final = "Stable"
 MEMBER_BYTES: Final = 3 * KiB
-"""Counted for each member, and for each id that was promised, beside what it says."""
+"""Bytes counted for each member and each promised id, beside its metadata."""
 PROTOCOLS_MAX: Final = 100
-"""Of one member."""
+"""Limit of the protocols that one member may offer."""
 INITIAL_DELAY_S: Final = 0.1
-"""So long the first member waits for others, also after a failover."""
+"""Time that the first member waits for others, also after a failover."""
 
 
 @dataclass(slots=True, eq=False)
 class Member:
-    """What a member said when it joined last."""
+    """A member, as its last JoinGroup described it."""
 
     id: str
-    """Empty: it never joined."""
+    """The member id; empty before the first join."""
     instance: str | None
     client: str
     host: str
     session_s: float
     rebalance_s: float
     protocols: dict[str, bytes]
-    """What it can do, the best first, and what the group's leader has to know of it for that."""
+    """Metadata for the group's leader by supported protocol, the preferred one first."""
     assignment: bytes = b""
     answer: asyncio.Future[Values] | None = None
-    """What it waits for: that all have joined, or that the leader has assigned."""
+    """The pending answer to its JoinGroup or SyncGroup."""
     silence: asyncio.TimerHandle | None = None
 
     @property
@@ -70,7 +69,7 @@ class Member:
 
     @property
     def size(self) -> int:
-        """What it takes of the room that all members share."""
+        """Bytes that the member holds of the budget that all members share."""
         said = sum(len(name) + len(data) for name, data in self.protocols.items())
         return MEMBER_BYTES + len(self.instance or "") + said + len(self.assignment)
 
@@ -90,23 +89,24 @@ class Group:
         self._room = room
         self.state = EMPTY
         self.generation = 0
-        """How often members have agreed since this node leads."""
+        """Count of rebalances completed since this node became leader."""
         self.protocol_type = ""
         self.protocol: str | None = None
         self.leader: str | None = None
         self.members: dict[str, Member] = {}
         self._promised: dict[str, asyncio.TimerHandle] = {}
-        """Ids that newcomers were given and have not joined under yet."""
+        """Expiry timers of ids that new members were given and have not joined with yet."""
         self._timer: asyncio.TimerHandle | None = None
-        """Ends JOINING and SYNCING, whoever is missing."""
+        """The timeout of the states JOINING and SYNCING."""
         self._is_in_initial_delay = False
-        """Others may come soon."""
+        """Whether the group still waits `INITIAL_DELAY_S` for more members."""
 
-    # ---- who comes
+    # ---- joining
 
     def promise(self, client: str, session_s: float) -> str:
-        """Return an id for a newcomer: one whose answer was lost leaves no member behind. Raises
-        Problem `throttled`.
+        """Return an id for a new member to join with. Raises Problem `throttled`.
+
+        If this answer is lost, no member is left behind.
         """
         self._room.take(MEMBER_BYTES)
         member_id = f"{client}-{uuid.uuid4()}"
@@ -116,14 +116,14 @@ class Group:
 
     def _forget(self, member_id: str) -> None:
         self._redeem(member_id)
-        self._look()
+        self._check_joined()
 
     def _redeem(self, member_id: str) -> None:
         self._promised.pop(member_id).cancel()
         self._room.give_back(MEMBER_BYTES)
 
     def join(self, member: Member, protocol_type: str) -> asyncio.Future[Values]:
-        """Return what will be the member's answer. Raises Refusal, Problem `throttled`."""
+        """Add or update a member; return its future answer. Raises Refusal, Problem `throttled`."""
         known = self._known(member)
         self._check_protocols(member, known, protocol_type)
         self._room.take(member.size)
@@ -138,16 +138,16 @@ class Group:
         self.members[member.id] = member
         self.protocol_type = protocol_type
         answer = member.answer = asyncio.get_running_loop().create_future()
-        if goes_on:  # a leader that is told the name it had before does not assign anew
+        if goes_on:  # a group's leader that is told its former id does not assign anew
             member.tell(self._joined(member) | {"leader": leader})
         self.heard(member)
-        self._look()
+        self._check_joined()
         return answer
 
     def _known(self, member: Member) -> Member | None:
-        """Return the one that this member was until now. Raises Refusal."""
+        """Return the existing member that this one replaces, if any. Raises Refusal."""
         if not self.generation and member.id not in (*self.members, *self._promised):
-            member.id = ""  # it has it from another leader
+            member.id = ""  # the id is from an earlier Raft leader
         if not member.id:
             return self._static(member.instance)
         if member.id in self._promised:
@@ -160,7 +160,7 @@ class Group:
         return next((each for each in self.members.values() if each.instance == instance), None)
 
     def member(self, member_id: str, instance: str | None) -> Member:
-        """Raises Refusal if it is none, or another one has its name now."""
+        """Return a member. Raises Refusal if it is unknown, or fenced by a newer instance."""
         static = self._static(instance)
         if static is not None and member_id not in ("", static.id):
             raise Refusal(FENCED_INSTANCE_ID, f"{instance} has joined again since")
@@ -169,8 +169,8 @@ class Group:
             raise Refusal(UNKNOWN_MEMBER_ID, "join again")
         return known
 
-    def of_today(self, member_id: str, instance: str | None, generation: int) -> Member:
-        """Return a member that has heard of what was agreed last. Raises Refusal."""
+    def current_member(self, member_id: str, instance: str | None, generation: int) -> Member:
+        """Return a member of the current generation, and renew its session. Raises Refusal."""
         if self.generation == 0 < generation:
             raise Refusal(REBALANCE_IN_PROGRESS, "another node led: join again")
         member = self.member(member_id, instance)
@@ -180,12 +180,12 @@ class Group:
         return member
 
     def check_commit(self, member_id: str, instance: str | None, generation: int) -> None:
-        """Raises Refusal if somebody else may have what they have done."""
+        """Raise Refusal if the member's partitions may be another member's by now."""
         if self.generation == 0:
             return
         if generation < 0 and not member_id and not self.members:
             return
-        self.of_today(member_id, instance, generation)
+        self.current_member(member_id, instance, generation)
         if self.state == SYNCING:
             raise Refusal(REBALANCE_IN_PROGRESS, "join again")
 
@@ -199,7 +199,7 @@ class Group:
             raise Refusal(INCONSISTENT_GROUP_PROTOCOL, "the members have no protocol in common")
 
     def _goes_on(self, known: Member, member: Member) -> bool:
-        """Whether nothing changes for the others: its answer was lost, or it was restarted."""
+        """Return whether a join needs no rebalance: its answer was lost, or it has restarted."""
         if known.protocols != member.protocols:
             return False
         if not member.id:
@@ -214,15 +214,15 @@ class Group:
         if self.leader == known.id:
             self.leader = member.id
 
-    # ---- who goes
+    # ---- leaving
 
     def leave(self, member: Member) -> None:
         self._remove(member)
         self._rebalance()
-        self._look()
+        self._check_joined()
 
     def heard(self, member: Member) -> None:
-        """A member is alive."""
+        """Renew a member's session."""
         if member.silence is not None:
             member.silence.cancel()
         loop = asyncio.get_running_loop()
@@ -234,35 +234,36 @@ class Group:
         else:
             self.leave(member)
 
-    # ---- agreeing
+    # ---- rebalancing
 
     def _rebalance(self) -> None:
-        """Have all members join, again if they have."""
+        """Begin a rebalance: all members have to join again."""
         if self.state == JOINING:
             return
         self._tell_waiting(Refusal(REBALANCE_IN_PROGRESS, "join again"))
         self._is_in_initial_delay = self.state == EMPTY
         self.state = JOINING
         self._end_after(
-            INITIAL_DELAY_S if self._is_in_initial_delay else self._patience_s(), self._agree
+            INITIAL_DELAY_S if self._is_in_initial_delay else self._rebalance_timeout_s(),
+            self._agree,
         )
 
-    def _look(self) -> None:
-        """Has everybody joined?"""
+    def _check_joined(self) -> None:
+        """Complete the join phase if all members have joined."""
         if self.state != JOINING or self._is_in_initial_delay or self._promised:
             return
         if all(member.waits for member in self.members.values()):
             self._agree()
 
     def _agree(self) -> None:
-        """Go on with those who have joined. A static member may still come."""
+        """Complete the join phase with the members that have joined; absent static ones stay."""
         self._is_in_initial_delay = False
         for member in [each for each in self.members.values() if not each.waits]:
             if member.instance is None:
                 self._remove(member)
         joined = [member for member in self.members.values() if member.waits]
         if self.members and not joined:
-            self._end_after(self._patience_s(), self._agree)
+            self._end_after(self._rebalance_timeout_s(), self._agree)
             return
         self.generation += 1
         if not joined:
@@ -273,13 +274,14 @@ class Group:
         self.protocol = _chosen(list(self.members.values()))
         if self.leader not in [member.id for member in joined]:
             self.leader = joined[0].id
-        self._end_after(self._patience_s(), self._drop_silent)
+        self._end_after(self._rebalance_timeout_s(), self._drop_silent)
         for member in joined:
             member.tell(self._joined(member) | {"leader": self.leader})
             self.heard(member)
 
     def _joined(self, member: Member) -> Values:
-        """Return all of the answer but who leads. Only the leader hears of the others."""
+        """Return the answer to JoinGroup without `leader`. Only the group's leader gets the
+        members."""
         assert self.protocol is not None
         told = [
             {
@@ -299,8 +301,9 @@ class Group:
         }
 
     def sync(self, member: Member, assignments: dict[str, bytes]) -> asyncio.Future[Values]:
-        """Return what will be the member's answer: what it is to read. Raises Refusal, Problem
-        `throttled`.
+        """Return the future answer to SyncGroup: the member's assignment.
+
+        Raises Refusal, Problem `throttled`.
         """
         if self.state == JOINING:
             raise Refusal(REBALANCE_IN_PROGRESS, "join again")
@@ -329,12 +332,12 @@ class Group:
         }
 
     def _drop_silent(self) -> None:
-        """Who has joined and does not want to know what came of it is no member."""
+        """Remove the members that joined and sent no SyncGroup in time."""
         for member in [each for each in self.members.values() if not each.waits]:
             self.leave(member)
 
     def end(self, refusal: Refusal) -> None:
-        """This node leads no more: nothing is known of the members."""
+        """Refuse all waiting members and forget them, because this node has lost leadership."""
         self._tell_waiting(refusal)
         self._end_after(0, None)
         for member in list(self.members.values()):
@@ -353,11 +356,11 @@ class Group:
         self._room.give_back(member.size)
         del self.members[member.id]
 
-    def _patience_s(self) -> float:
+    def _rebalance_timeout_s(self) -> float:
         return max((member.rebalance_s for member in self.members.values()), default=0.0)
 
     def _end_after(self, seconds: float, action: Callable[[], None] | None) -> None:
-        """Have the state end by `action`; None: it has no end."""
+        """Set the current state's timeout to run `action`; None clears it."""
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
@@ -366,14 +369,14 @@ class Group:
 
 
 def _common(members: Sequence[Member]) -> list[str]:
-    """Return the protocols that all of them can do, in the order of the first."""
+    """Return the protocols that all members support, in the first member's order."""
     return [
         name for name in members[0].protocols if all(name in each.protocols for each in members)
     ]
 
 
 def _chosen(members: Sequence[Member]) -> str:
-    """Return the protocol that most members like best."""
+    """Return the common protocol that most members prefer."""
     common = _common(members)
     votes = Counter(next(n for n in each.protocols if n in common) for each in members)
     return max(common, key=votes.__getitem__)

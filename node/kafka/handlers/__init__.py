@@ -1,1 +1,1 @@
-"""What answers each request."""
+"""The handlers of Kafka's requests."""

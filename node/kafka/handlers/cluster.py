@@ -1,4 +1,4 @@
-"""Who is there, what they understand, and which topics there are."""
+"""ApiVersions, DescribeCluster and Metadata."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ from ..protocol.messages import MESSAGES, METADATA
 from .relay import ask_leader
 
 NO_ID: Final = uuid.UUID(int=0)
-"""Of what is no topic."""
+"""The id in answers about a topic that does not exist."""
 
 
 async def api_versions(call: Call) -> Values:
-    """The first request of most clients. One of a version that nobody knows has no fields here."""
+    """List the supported versions. A request of an unknown version arrives here without fields."""
     return {
         "error": NONE if call.fields else UNSUPPORTED_VERSION,
         "keys": [
@@ -48,7 +48,7 @@ async def describe_cluster(call: Call) -> Values:
 
 
 async def metadata(call: Call) -> Values:
-    """Say who leads, and which topics there are; make those that are wanted and missing."""
+    """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
     await broker.know_leader()
     if wanted is None or (not wanted and call.version == 0):

@@ -1,5 +1,6 @@
-"""Fetch: stored batches as they are, or made for Kafka's readers; it waits while there are few, and
-no other request does.
+"""Fetch: stored batches, converted where Kafka's clients did not write them.
+
+A Fetch waits for more records only while no other request waits behind it.
 """
 
 from __future__ import annotations
@@ -21,44 +22,44 @@ from ..protocol.errors import refusal_of
 from ..protocol.fields import Values
 
 BYTES_MAX: Final = 4 * MiB
-"""Of one answer, but that the first batch is always whole."""
+"""Limit of one answer; the first batch is always whole, however large."""
 WAIT_S_MAX: Final = 60.0
 _BARRIER_S: Final = 1.0
-_GATHER_S: Final = 0.005
-"""Between two looks for who wants more than what has come."""
+_LINGER_S: Final = 0.005
+"""Pause between two reads for a client whose `bytes_min` is not reached."""
 _INLINE_RECORDS: Final = 200
-"""So many records are made into a Kafka batch at once; more by another thread."""
+"""Most records that are converted to a Kafka batch on the event loop; more go to a thread."""
 
 
 async def fetch(call: Call) -> Values:
-    """Return once there are `bytes_min`, something is wrong, or the time is over.
+    """Return once there are `bytes_min` bytes, an error, or the wait is over.
 
-    An empty answer is always right, and the client asks again. But a heartbeat that came behind, or
-    a question who leads, must not wait for records.
+    An empty answer is always right, and the client asks again. So the wait also ends for a request
+    behind it, such as a heartbeat, which must not wait for records.
     """
     context, bytes_min = call.broker.context, call.fields["bytes_min"]
     loop = asyncio.get_running_loop()
     deadline = loop.time() + min(call.fields["wait_ms"] / 1000, WAIT_S_MAX)
     while True:
-        look = _Look(call)
-        await look.take()
+        reading = _Reading(call)
+        await reading.take()
         left_s = deadline - loop.time()
-        if look.is_over or call.held_bytes >= bytes_min or left_s <= 0 or call.is_pressed:
+        if reading.is_over or call.held_bytes >= bytes_min or left_s <= 0 or call.is_pressed:
             call.caller.charge(call.held_bytes)
-            return {"topics": look.topics}
-        look.topics.clear()
+            return {"topics": reading.topics}
+        reading.topics.clear()
         context.answers.give_back(call.held_bytes)
         call.held_bytes = 0
         with context.waiting(call.transport, call.caller):
-            if not look.has_more():
+            if not reading.has_more():
                 reads = context.live_replica().reads
-                await call.pause(reads.wait_changed(list(look.ends), left_s))
+                await call.pause(reads.wait_changed(list(reading.ends), left_s))
             if bytes_min > 1:
-                await asyncio.sleep(min(_GATHER_S, left_s))
+                await asyncio.sleep(min(_LINGER_S, left_s))
 
 
-class _Look:
-    """What there is now for a Fetch."""
+class _Reading:
+    """One read of all partitions that a Fetch names."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -66,12 +67,12 @@ class _Look:
         self._reads = self._context.live_replica().reads
         self.topics: list[Values] = []
         self.is_over = False
-        """Something is to be told at once."""
+        """Whether a partition has an error, which ends the wait."""
         self.ends: dict[str, int] = {}
-        """High watermarks of the streams, by their names."""
+        """High watermarks by stream name."""
 
     def has_more(self) -> bool:
-        """Whether anything was appended since."""
+        """Return whether anything was appended since the read."""
         return any(
             self._reads.stream(name).high_watermark != end for name, end in self.ends.items()
         )
@@ -96,13 +97,13 @@ class _Look:
     async def _read(self, answer: Values, stream: str, partition: Values) -> None:
         room = min(BYTES_MAX, self._call.fields["bytes_max"]) - self._call.held_bytes
         if self._call.held_bytes and room <= 0:
-            answer |= _place_of(self._reads.stream(stream))
+            answer |= _bounds_of(self._reads.stream(stream))
             return
         bytes_max = max(min(room, partition["bytes_max"]), 0)
         result = await self._result(stream, partition["offset"], bytes_max)
         self.ends[stream] = result.high_watermark
         parts = [part for batch in result.batches for part in await _parts_of(batch)]
-        answer |= _place_of(result)
+        answer |= _bounds_of(result)
         size = sum(map(len, parts))
         try:
             self._context.answers.take(size, size)
@@ -113,7 +114,7 @@ class _Look:
         answer["records"] = parts
 
     async def _result(self, stream: str, offset: int, bytes_max: int) -> ReadResult:
-        """Only the leader answers: a follower does not know how far it is behind."""
+        """Read a stream, on the leader only: a follower does not know how far it is behind."""
         self._call.broker.check_leading()
         try:
             return await self._reads.read(stream, offset, bytes_max=bytes_max)
@@ -124,7 +125,7 @@ class _Look:
             return await self._reads.read(stream, offset, bytes_max=bytes_max)
 
 
-def _place_of(stream: ReadResult | StreamInfo) -> Values:
+def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
     return {
         "high_watermark": stream.high_watermark,
         "stable_offset": stream.high_watermark,

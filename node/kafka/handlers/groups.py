@@ -1,4 +1,4 @@
-"""Who looks after a group, and what others may know of it."""
+"""FindCoordinator, and listing, describing and deleting groups."""
 
 from __future__ import annotations
 
@@ -9,12 +9,12 @@ from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, group_refusal_of
 from ..protocol.fields import Values
 
 _SEVERAL_SINCE = 4
-"""FindCoordinator asks for several from this version on."""
+"""First version of FindCoordinator that asks for several groups."""
 _DEAD = "Dead"
 
 
 async def find_coordinator(call: Call) -> Values:
-    """The leader is everybody's."""
+    """Name the Raft leader, which coordinates every group."""
     broker = call.broker
     await broker.know_leader()
     cluster = broker.cluster
@@ -28,7 +28,7 @@ async def find_coordinator(call: Call) -> Values:
 
 
 async def list_groups(call: Call) -> Values:
-    """Those with members, and those that have committed something: the leader lists all."""
+    """List the groups that have members or committed offsets; only the leader lists any."""
     if not call.broker.is_leading:
         return {}
     coordinator = call.broker.coordinator
@@ -90,7 +90,7 @@ async def delete_groups(call: Call) -> Values:
 
 
 async def _deleted(call: Call, name: str) -> int:
-    """Return Kafka's number of what went wrong."""
+    """Delete a group; return Kafka's error code."""
     groups = call.broker.context.live_replica().groups
     try:
         call.check("admin", group=name)

@@ -1,4 +1,4 @@
-"""Who asks: SASL PLAIN, with a token of the node as password; and ids of producers."""
+"""Authentication: SASL PLAIN, with a token as the password."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def sasl_handshake(call: Call) -> Values:
 
 
 async def sasl_authenticate(call: Call) -> Values:
-    """The user's name is the client's own affair: a token has its name here."""
+    """Authenticate by the password alone: a token has its own name, so the user name is ignored."""
     _, _, secret = bytes(call.fields["data"]).decode(errors="replace").rpartition("\0")
     try:
         call.caller = await caller_of(call.broker.context, secret)

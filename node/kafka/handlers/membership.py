@@ -1,4 +1,4 @@
-"""Requests of a group's members, about who they are."""
+"""JoinGroup, SyncGroup, Heartbeat and LeaveGroup."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ from ..protocol.errors import (
 from ..protocol.fields import Values
 
 SESSION_S_MIN: Final = 1.0
-"""Kafka's default is 6 s, but many have it lower, so that a member that died is replaced soon."""
+"""Shortest session. Kafka's default is 6 s, but many lower it to replace dead members sooner."""
 _S_MAX: Final = 1800.0
 _PROMISES_SINCE: Final = 4
-"""Versions of JoinGroup before it know no id that is given before one joins."""
+"""First version of JoinGroup in which a member gets its id before it joins."""
 _MANY_SINCE: Final = 3
-"""In versions of LeaveGroup before it one member speaks for itself."""
+"""First version of LeaveGroup that names several members."""
 
 _Handler = Callable[[Call], Awaitable[Values]]
 
 
 def _or_refused(handler: _Handler) -> _Handler:
-    """Have what goes wrong be the answer's `error`."""
+    """Wrap a handler so that an exception becomes the answer's `error`."""
 
     @wraps(handler)
     async def handle(call: Call) -> Values:
@@ -43,7 +43,7 @@ def _or_refused(handler: _Handler) -> _Handler:
 
 
 def _group_of(call: Call) -> Group:
-    """Raises Refusal, Problem."""
+    """Return the request's group, after checking the caller's rights. Raises Refusal, Problem."""
     name = call.fields["group"]
     call.check("write", group=name)
     return call.broker.coordinator.find(name)
@@ -74,14 +74,14 @@ async def join_group(call: Call) -> Values:
 
 
 def _member_of(call: Call, group: Group) -> Member:
-    """Raises Refusal."""
+    """Return the member that sent the request. Raises Refusal."""
     fields = call.fields
-    return group.of_today(fields["member"], fields["instance"], fields["generation"])
+    return group.current_member(fields["member"], fields["instance"], fields["generation"])
 
 
 @_or_refused
 async def sync_group(call: Call) -> Values:
-    """Wait until the leader has said who reads what; or say it."""
+    """Wait for the member's assignment; the group's leader delivers all of them."""
     group = _group_of(call)
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
@@ -106,7 +106,7 @@ async def leave_group(call: Call) -> Values:
 
 
 def _left(group: Group, named: Values) -> Values:
-    """An administrator knows a static member by its instance alone."""
+    """Remove one member. An administrator names a static member by its instance id alone."""
     answer = {"member": named["member"], "instance": named["instance"]}
     try:
         group.leave(group.member(named["member"], named["instance"]))

@@ -1,4 +1,4 @@
-"""Where a partition begins and ends, which record was there at a time, and removing old ones."""
+"""ListOffsets, OffsetForLeaderEpoch and DeleteRecords."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def list_offsets(call: Call) -> Values:
 
 
 async def end_of_epoch(call: Call) -> Values:
-    """Consumers ask it after a failover: is what they have read still there? It always is."""
+    """Answer a consumer's check for truncation after a failover: committed records always stay."""
 
     async def end_of(call: Call, stream: str, partition: Values) -> Values:
         end = call.broker.context.live_replica().reads.stream(stream).high_watermark
@@ -44,9 +44,9 @@ async def each_partition(
     *,
     is_fresh: bool = False,
 ) -> list[Values]:
-    """Return what `handle` answers for each partition that the request names, or what is wrong.
+    """Return the answer of `handle`, or an error code, for each partition that the request names.
 
-    `is_fresh`: by then the node has all that was acknowledged before.
+    With `is_fresh`, first wait until this node has all that was acknowledged so far.
     """
     refused = await _why_stale(call) if is_fresh else None
 
@@ -97,7 +97,10 @@ async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
 
 
 async def _newest_time(reads: Reads, info: StreamInfo) -> int:
-    """Return the largest timestamp, -1 if there is no record. Clients give them, in any order."""
+    """Return the largest timestamp, -1 if there is no record.
+
+    Clients set timestamps in any order, so this is an exponential search.
+    """
     newest = await _time_at(reads, info.name, await reads.tail_offset(info.name, 1))
     if newest is None:
         return -1

@@ -1,4 +1,4 @@
-"""How far groups have come: the same offsets that HTTP and `cute group` know."""
+"""Committed offsets of groups: the same ones that HTTP and `cute group` show."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ from ..protocol.fields import Values
 from .offsets import each_partition
 
 _SEVERAL_SINCE: Final = 8
-"""OffsetFetch asks for several groups from this version on."""
+"""First version of OffsetFetch that asks for several groups."""
 _METADATA_CHARS_MAX: Final = 4096
-"""As with Kafka."""
+"""Limit of a commit's metadata, the same as Kafka's."""
 
 
 async def offset_commit(call: Call) -> Values:
@@ -53,7 +53,7 @@ async def offset_commit(call: Call) -> Values:
 
 
 async def _committed(call: Call, topic: str, partition: Values) -> int:
-    """Return Kafka's number of what went wrong. An offset below 0: the group is to begin anew."""
+    """Commit one offset; return Kafka's error code. A negative offset clears the position."""
     group, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
         stream = call.broker.topics.stream_of(topic, partition["index"])
@@ -69,7 +69,10 @@ async def _committed(call: Call, topic: str, partition: Values) -> int:
 
 
 def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:
-    """`partition`: what a client says of it. Kafka takes any offset. Raises Refusal."""
+    """Return the commit that a request's `partition` asks for. Raises Refusal.
+
+    As in Kafka, the offset may lie beyond the stream's end.
+    """
     epoch, metadata = partition["leader_epoch"], partition["metadata"] or ""
     if len(metadata) > _METADATA_CHARS_MAX:
         raise Refusal(OFFSET_METADATA_TOO_LARGE, f"at most {_METADATA_CHARS_MAX} are kept")
@@ -101,10 +104,11 @@ async def offset_fetch(call: Call) -> Values:
 
 
 def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, str]]) -> Values:
-    """Return a group's offsets in the partitions that are named, or in all of which it has one.
+    """Return a group's offsets in the named partitions, or in all where it has one.
 
-    An open transaction is to commit those that are `held`. Who began at the offset before would do
-    its work once more, so a client that wants to know that has to ask again (KIP-447).
+    `held` are the offsets that an open transaction will commit. A consumer that began at the older
+    offset would repeat that work, so a client that wants stable offsets is told to ask again
+    (KIP-447).
     """
     group = wanted["group"]
     answer = {"group": group, "topics": []}

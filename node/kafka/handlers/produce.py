@@ -1,4 +1,4 @@
-"""Produce: batches are appended as they came, and may be under way while others come."""
+"""Produce: batches are appended as they came, and several requests may be under way."""
 
 from __future__ import annotations
 
@@ -23,10 +23,10 @@ from ..protocol.errors import INVALID_REQUIRED_ACKS, Refusal, refusal_of
 from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
-"""All mean that a majority has it on its disks; 0 wants no answer."""
+"""Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
 _INLINE_RECORDS: Final = 200
 _PAUSE_S: Final = 0.2
-"""Who sends more than can be taken hears of it so much later."""
+"""Delay of the answer to a throttled client, which slows down its retries."""
 
 
 async def produce(call: Call) -> Outcome:
@@ -82,7 +82,7 @@ def _refuse(call: Call, topic: str, partition: Values, error: Exception) -> None
 
 
 async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
-    """Have a thread do it if many records are looked at."""
+    """Return the batch's append; on a thread if many records have to be decoded."""
     context = call.broker.context
     config = context.live_replica().reads.stream_config(stream)
     if not compacts(config) or (not batch.compression and batch.count <= _INLINE_RECORDS):
@@ -92,12 +92,12 @@ async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
 
 
 class _Produced:
-    """The answer, until the last batch has its place."""
+    """The answer to a Produce, collected until the last batch has its outcome."""
 
     def __init__(self, call: Call) -> None:
         self.topics: list[Values] = []
         self.open = 1
-        """Batches without an outcome, and one for who queues them."""
+        """Count of batches without an outcome, plus one until all are queued."""
         self.outcome: asyncio.Future[Values | None]
         self.outcome = asyncio.get_running_loop().create_future()
         self._wants_answer = call.fields["acks"] != 0
@@ -123,5 +123,5 @@ class _Produced:
             self.outcome.set_result({"topics": self.topics})
         elif self._refusal is None:
             self.outcome.set_result(None)
-        else:  # it has to hear of it somehow: its connection ends, and it asks who leads
+        else:  # with acks=0 only a closed connection tells the client to look for the leader
             self.outcome.set_exception(self._refusal)

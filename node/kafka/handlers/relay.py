@@ -1,4 +1,4 @@
-"""A request that only the leader can carry out, and that clients send to any node."""
+"""Forwarding of requests that clients send to any node and only the leader can carry out."""
 
 from __future__ import annotations
 
@@ -15,14 +15,12 @@ from ..protocol.fields import MalformedRequest, Values
 from ..protocol.messages import MESSAGES, SASL_AUTHENTICATE, Message
 
 _NAME: Final = "cute-relay"
-"""As whose client a node asks. What comes from there is passed on no further."""
+"""The client id of forwarded requests, which are not forwarded again."""
 _TIMEOUT_S: Final = 5.0
 
 
 async def ask_leader(call: Call, message: Message) -> Values | None:
-    """Return the leader's answer to this request, asked with the client's own token; None if there
-    is none.
-    """
+    """Forward the request with the client's own token; return the leader's answer, None if none."""
     context = call.broker.context
     url = context.live_replica().status.leader_http
     if url is None or call.client == _NAME:
@@ -54,7 +52,7 @@ async def _ask(
 
 
 def _trust(context: Context, url: str) -> ssl.SSLContext | None:
-    """Return whom to trust: the nodes' own CA alone, if they have one."""
+    """Return the TLS context for the leader: it trusts only the nodes' own CA, if they have one."""
     if not url.startswith("https:"):
         return None
     own = context.certificates

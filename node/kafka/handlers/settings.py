@@ -1,8 +1,7 @@
-"""A topic's settings, as Kafka's clients give them and are told them.
+"""A topic's settings, as Kafka's clients set and read them.
 
-Most have the same name and meaning here. Some say how a broker works that works in one way here:
-they are told, and taken if they ask for what is so anyway. Those that tune how a broker keeps its
-files are taken, and forgotten. All others are refused.
+Most have the same name and meaning here. Some have a fixed value: they are reported, and accepted
+with that value. Those that tune a broker's files are accepted and ignored. All others are refused.
 """
 
 from __future__ import annotations
@@ -30,13 +29,13 @@ from ..protocol.fields import Values
 
 TOPIC: Final = 2
 BROKER: Final = 4
-"""Types of what has settings."""
+"""Kafka's resource types."""
 SET: Final = 0
 DELETE: Final = 1
-"""Operations on a setting."""
+"""Kafka's operations on a setting."""
 _OWN: Final = 1
 _DEFAULT: Final = 5
-"""Where a value comes from."""
+"""Kafka's codes for the source of a value."""
 _TYPES: Final[Mapping[type, int]] = {bool: 1, str: 2, int: 5}
 _LIST: Final = 7
 _EVER: Final = str(2**63 - 1)
@@ -56,7 +55,7 @@ _OF_FILES: Final = (
 
 
 def _fixed(voters: int) -> dict[str, str]:
-    """Return what cannot be set, with its value."""
+    """Return the fixed settings with their values."""
     return {
         "message.timestamp.type": "CreateTime",
         "min.insync.replicas": str(voters // 2 + 1),
@@ -173,7 +172,7 @@ def _topic_of(resource: Values) -> str:
 
 
 async def alter_configs(call: Call) -> Values:
-    """What is not named goes back to its default."""
+    """Replace a topic's settings; those not named go back to their defaults."""
 
     def changes_of(given: list[Values], voters: int) -> StreamConfig:
         return config_of({each["name"]: each["value"] for each in given}, voters)
@@ -182,7 +181,7 @@ async def alter_configs(call: Call) -> Values:
 
 
 async def incremental_alter_configs(call: Call) -> Values:
-    """What is not named stays."""
+    """Change a topic's settings; those not named stay."""
 
     def changes_of(given: list[Values], voters: int) -> StreamConfig:
         changes = {}

@@ -1,4 +1,4 @@
-"""Who answers which request."""
+"""The dispatch of Kafka's requests to their handlers."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ _HANDLERS: Final[Mapping[str, Callable[[Call], Awaitable[Outcome]]]] = {
     "DescribeCluster": describe_cluster,
 }
 _FOR_STRANGERS: Final = ("SaslHandshake", "ApiVersions", "SaslAuthenticate")
-"""What is answered before the client has shown a token."""
+"""Requests that are answered before the client has authenticated."""
 _ON_LEADER: Final = (
     "CreateTopics",
     "DeleteTopics",
@@ -73,11 +73,11 @@ _ON_LEADER: Final = (
     "CreatePartitions",
     "IncrementalAlterConfigs",
 )
-"""What clients ask any node for, and the leader does."""
+"""Requests that clients send to any node, and that are forwarded to the leader."""
 
 
 async def handle(call: Call, message: Message) -> Outcome:
-    """Return the answer. Raises Problem, ReplicationError if there is none."""
+    """Return the answer to a request. Raises Problem or ReplicationError if there is none."""
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
         raise Problem("unauthenticated", "a token is wanted: SASL PLAIN, with it as password")
     if message.name in _ON_LEADER and not call.broker.is_leading:

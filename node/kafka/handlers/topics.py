@@ -1,4 +1,4 @@
-"""Create and delete topics, give them more partitions."""
+"""CreateTopics, DeleteTopics and CreatePartitions."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ async def create_partitions(call: Call) -> Values:
 async def _each(
     call: Call, topics: list[Values], handle: Callable[[Call, Values], Awaitable[Values]]
 ) -> list[Values]:
-    """Return what `handle` answers for each topic, or what is wrong."""
+    """Return the answer of `handle`, or an error, for each topic."""
     answers = []
     for topic in topics:
         answer = {"name": topic["name"], "id": topic.get("id", NO_ID)}
@@ -61,7 +61,7 @@ async def _each(
 
 
 async def _create(call: Call, topic: Values) -> Values:
-    """Nobody can place partitions: every node has all of them."""
+    """Create a topic. Replica assignments are only counted: every node has every partition."""
     topics, name = call.broker.topics, topic["name"]
     if not topics.is_name(name):
         raise Refusal(INVALID_TOPIC, "wanted 1 to 249 of A-Z, a-z, 0-9, '.', '_' and '-'")

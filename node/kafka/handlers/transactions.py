@@ -1,4 +1,4 @@
-"""Producers' ids, and their transactions."""
+"""Producer ids and transactions."""
 
 from __future__ import annotations
 
@@ -38,9 +38,9 @@ from .offsets import each_partition
 from .positions import commit_of
 
 _MS_MAX: Final = 900_000
-"""Of a transaction."""
+"""Longest timeout of a transaction."""
 _FENCED_SINCE: Final = 2
-"""Older versions know no error that says that a producer was fenced."""
+"""First version that knows the error PRODUCER_FENCED."""
 _ABORTABLE: Final[Mapping[int, int]] = MappingProxyType(
     {
         POLICY_VIOLATION: UNKNOWN_MEMBER_ID,
@@ -48,11 +48,12 @@ _ABORTABLE: Final[Mapping[int, int]] = MappingProxyType(
         TOPIC_AUTHORIZATION_FAILED: GROUP_AUTHORIZATION_FAILED,
     }
 )
-"""Of offsets: with the first most clients give up the producer, with the second the transaction."""
+"""Replacements for errors of TxnOffsetCommit: on a key most clients give up the producer, on its
+value only the transaction."""
 
 
 async def init_producer_id(call: Call) -> Values:
-    """A transactional id is a name: who had it before is fenced."""
+    """Give a producer its id and epoch. A transactional id fences its previous holder."""
     fields, broker = call.fields, call.broker
     name, held = fields["transactional_id"], None
     if name is not None and fields["transaction_ms"] > _MS_MAX:
@@ -73,10 +74,10 @@ async def init_producer_id(call: Call) -> Values:
 
 
 def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:
-    """Return Kafka's number of what went wrong.
+    """Return Kafka's error code for `error`; `lost` if the transaction is lost.
 
-    `lost`: the transaction is. Which number lets most clients abort it and go on depends on the
-    request; others make them give up the producer, and some then wait for ever.
+    The code that lets most clients abort and go on depends on the request. Other codes make them
+    give up the producer, and some then wait for ever.
     """
     if isinstance(error, ProducerFenced) and call.version >= _FENCED_SINCE:
         return PRODUCER_FENCED
@@ -91,8 +92,10 @@ def _holder_of(call: Call) -> Holder:
 
 
 async def add_partitions(call: Call) -> Values:
-    """Begin the transaction. Whether its records may be sent to these partitions is said once they
-    are: told here that they may not, aiokafka does not end the transaction that it gives up.
+    """Begin the transaction.
+
+    Rights to the partitions are checked when records come: refused here, aiokafka would give up the
+    transaction without ending it.
     """
     error = NONE
     try:
@@ -119,7 +122,7 @@ async def add_offsets(call: Call) -> Values:
 
 
 async def commit_offsets(call: Call) -> Values:
-    """Keep offsets until the transaction is committed."""
+    """Hold offsets back until the transaction is committed."""
     fields, transactions = call.fields, call.broker.transactions
     holder: Holder | None = None
     refused = NONE
@@ -148,7 +151,7 @@ async def commit_offsets(call: Call) -> Values:
 
 
 def _refuse(call: Call, holder: Holder, topics: list[Values]) -> None:
-    """Have the transaction fail of which an offset was refused."""
+    """Mark the refused offsets in their transaction, which cannot be committed without them."""
     transactions = call.broker.transactions
     for topic in topics:
         for told in topic["partitions"]:

@@ -1,1 +1,1 @@
-"""The bytes: fields, messages, and the numbers of errors."""
+"""Kafka's wire format: fields, messages and error codes."""

@@ -1,4 +1,4 @@
-"""What surrounds every request and answer: its size, its kind and version, and whose it is."""
+"""The envelope of requests and answers: size, kind, version and correlation id."""
 
 from __future__ import annotations
 
@@ -11,37 +11,37 @@ from .fields import MalformedRequest, Reader, Values, Writer
 from .messages import API_VERSIONS, MESSAGES, PRODUCE, Message
 
 SIZE: Final = struct.Struct(">i")
-"""Of what follows, before each request and answer."""
+"""The size field that precedes each request and answer."""
 KIND: Final = struct.Struct(">ih")
-"""How a request begins: its size, and which it is."""
+"""The start of a request: its size and its API key."""
 _HEAD: Final = struct.Struct(">hhi")
 _TEXT_SIZE: Final = struct.Struct(">h")
 _ANSWER_HEAD: Final = struct.Struct(">ii")
 
 
 OTHERS_BYTES_MAX: Final = 1 * MiB
-"""Of a request that brings no records: what it has waits in memory, some of it for minutes."""
+"""Limit of a request other than Produce: its fields stay in memory, some for minutes."""
 _CLIENT_CHARS_MAX: Final = 255
 
 
 class UnsupportedRequest(MalformedRequest):
-    """A client wants what there is not."""
+    """The request's kind or version is not supported."""
 
 
 class Request(NamedTuple):
     message: Message
     version: int
     correlation: int
-    """The answer carries it."""
+    """The correlation id, which the answer repeats."""
     client: str
-    """What it calls itself, or the beginning of that."""
+    """The client id, cut to 255 characters."""
     fields: Values
 
 
 def parse_request(data: bytes) -> Request:
-    """Raises MalformedRequest, UnsupportedRequest.
+    """Parse a request. Raises MalformedRequest, UnsupportedRequest.
 
-    An ApiVersions of a version that nobody knows is answered as if it were 0, and has no fields.
+    An ApiVersions of an unknown version is returned as version 0, without fields.
     """
     if len(data) < _HEAD.size:
         raise MalformedRequest(f"a request of {len(data)} bytes")
@@ -70,7 +70,7 @@ def answer_to(request: Request, values: Values) -> list[Buffer]:
     is_flexible = version >= message.flexible
     writer = Writer(version, is_flexible=is_flexible)
     writer.parts.append(b"")
-    if message.key != API_VERSIONS:  # its head is the old one: nobody knows yet who understands
+    if message.key != API_VERSIONS:  # it has the old header: no version is agreed yet
         writer.tags()
     message.answer.write(writer, values)
     size = sum(map(len, writer.parts)) + _ANSWER_HEAD.size - SIZE.size
@@ -90,7 +90,7 @@ def bytes_of(message: Message, version: int, client: str, fields: Values) -> lis
 
 
 def answer_of(message: Message, version: int, data: bytes) -> Values:
-    """Return what another node answers. Raises MalformedRequest."""
+    """Parse another node's answer. Raises MalformedRequest."""
     reader = Reader(data)
     reader.at = _ANSWER_HEAD.size - SIZE.size
     reader.version, reader.is_flexible = version, version >= message.flexible

@@ -1,4 +1,4 @@
-"""Kafka's numbers for what can go wrong, and which of them says what happened here."""
+"""Kafka's error codes, and the translation of this node's errors into them."""
 
 from __future__ import annotations
 
@@ -82,9 +82,8 @@ _NUMBERS: Final[Mapping[str, int]] = {
     "unknown_group": 69,
     "unknown_stream": UNKNOWN_TOPIC_OR_PARTITION,
 }
-"""By the codes of `requests/problems.py`. Of what a client may try again it has to be told by a
-number that makes it do so: 6 makes it ask who leads, too.
-"""
+"""Kafka's error codes by the codes of `requests/problems.py`. A retriable problem needs a code that
+makes clients retry; NOT_LEADER also makes them look for the leader."""
 _SENT_AGAIN: Final = frozenset(
     {
         CORRUPT_MESSAGE,
@@ -96,9 +95,8 @@ _SENT_AGAIN: Final = frozenset(
         OUT_OF_ORDER_SEQUENCE,
     }
 )
-"""Clients may send the same records again that were refused with these: too large a batch in parts,
-and what was out of order behind what it came before.
-"""
+"""Errors after which clients may send the same records again: too large a batch in parts, a batch
+that was out of order behind its predecessor."""
 
 
 class Refusal(Exception):
@@ -111,12 +109,12 @@ class Refusal(Exception):
 
     @property
     def is_final(self) -> bool:
-        """No client sends the same again."""
+        """Whether clients never send the same records again after this error."""
         return self.number not in _SENT_AGAIN
 
 
 def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) -> Refusal:
-    """Return what the client is told about `error`; `forbidden`: if it may not do this."""
+    """Return the Kafka error for `error`; `forbidden` is the code for missing rights."""
     if isinstance(error, Refusal):
         return error
     if isinstance(error, BadKafkaBatch):
@@ -130,8 +128,9 @@ def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) ->
 
 
 def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAILED) -> Refusal:
-    """Return what a group's member is told, or a producer with transactions: that it has to look
-    who leads, where that may help.
+    """Return the Kafka error for a group's member or a transactional producer.
+
+    Where another leader may help, it is NOT_COORDINATOR, which makes the client look for it.
     """
     refusal = refusal_of(error, forbidden)
     if refusal.number in (NOT_LEADER, REQUEST_TIMED_OUT):
@@ -140,7 +139,7 @@ def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAIL
 
 
 def controller_refusal_of(error: Exception) -> Refusal:
-    """Return what an administrator is told: 41 has clients look who leads, and ask again."""
+    """Return the Kafka error for an admin client; NOT_CONTROLLER makes it ask the leader again."""
     refusal = refusal_of(error)
     if refusal.number == NOT_LEADER:
         return Refusal(NOT_CONTROLLER, refusal.detail)

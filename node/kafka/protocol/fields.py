@@ -1,12 +1,12 @@
-"""What Kafka's messages are made of, as bytes. `messages.py` has the messages. No I/O.
+"""Kafka's field types as bytes. `messages.py` has the messages. No I/O.
 
 A field belongs to some versions of its message. From a certain version on a message is *flexible*:
 lengths are varints then, one larger than what they count, and each structure ends with tagged
-fields. Nothing here needs one, so they are passed over, and none is sent.
+fields. Nothing here needs one, so they are skipped, and none is sent.
 
-Whatever lengths a request claims, it costs time and memory by its size: an array has as many bytes
-at least as it has members, and all arrays of a request together, and all tagged fields, have
-`MEMBERS_MAX`.
+Whatever lengths a request claims, its cost in time and memory is bounded by its size: an array has
+at least as many bytes as members, and all arrays and tagged fields of a request together have
+`MEMBERS_MAX` members at most.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ....storage.filesystem import Buffer
 
 MEMBERS_MAX: Final = 50_000
 LATEST: Final = 99
-"""No message has this version."""
+"""A version above those of all messages."""
 _SIZE: Final = struct.Struct(">i")
 _SHORT: Final = struct.Struct(">h")
 _VARINT_BYTES_MAX: Final = 5
@@ -30,11 +30,11 @@ Values: TypeAlias = dict[str, Any]
 
 
 class MalformedRequest(ValueError):
-    """What came is no request of its kind and version."""
+    """The bytes are no valid request of their kind and version."""
 
 
 class Reader:
-    """Takes values out of a request, one behind the other. Everything raises MalformedRequest."""
+    """A cursor that reads values from a request. All methods raise MalformedRequest."""
 
     __slots__ = ("_data", "_members_left", "at", "is_flexible", "version")
 
@@ -76,7 +76,7 @@ class Reader:
         return memoryview(self._data)[start : self.at]
 
     def members(self) -> int:
-        """Return how many members the array has that begins here; negative: it is null."""
+        """Return the length of the array that begins here; negative: it is null."""
         return self._counted(self.length(_SIZE))
 
     def _counted(self, count: int) -> int:
@@ -93,7 +93,7 @@ class Reader:
 
 
 class Writer:
-    """Puts an answer together. `parts` are for `writelines`."""
+    """A builder of an answer, as `parts` for `writelines`."""
 
     __slots__ = ("is_flexible", "parts", "version")
 
@@ -171,7 +171,7 @@ class _Text:
 
 
 class _Bytes:
-    """Read as a view of the request. Written from parts, which are not copied."""
+    """A field of bytes: read as a view of the request, written from parts, never copied."""
 
     def read(self, reader: Reader) -> memoryview:
         return reader.take(max(reader.length(_SIZE), 0))
@@ -186,9 +186,9 @@ class Field(NamedTuple):
     kind: Kind
     since: int = 0
     until: int = LATEST
-    """The last version that has it."""
+    """The last version that has the field."""
     default: Any = None
-    """What a request has whose version lacks it, and an answer whose maker does not say it."""
+    """The value in a request whose version lacks the field, and in an answer that omits it."""
 
 
 class Structure:
@@ -242,4 +242,4 @@ KINDS: Final[Mapping[str, Kind]] = {
     "text?": _Text(may_be_null=True),
     "bytes": _Bytes(),
 }
-"""As the table of messages calls them."""
+"""Field types by their names in the table of messages."""

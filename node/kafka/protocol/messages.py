@@ -235,7 +235,7 @@ class Message(NamedTuple):
     oldest: int
     newest: int
     flexible: int
-    """From this version on."""
+    """The first flexible version."""
     request: Structure
     answer: Structure
 
@@ -258,7 +258,7 @@ def _message(text: str) -> Message:
 
 
 def _fields(tokens: deque[str]) -> tuple[list[Field], str]:
-    """Take the fields up to a closing bracket; return that, too."""
+    """Parse fields up to a closing bracket; return them and the bracket."""
     fields, end = [], ","
     while end == ",":
         name, kind = tokens.popleft(), _kind(tokens)

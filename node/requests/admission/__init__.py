@@ -1,1 +1,1 @@
-"""Admission of requests: who may ask, how much at once, and in which order."""
+"""Admission of requests: authorization, limits, and fair scheduling."""

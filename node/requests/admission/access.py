@@ -1,14 +1,14 @@
-"""Who asks, and what they may do: the one place that decides it, for every protocol.
+"""Authentication and authorization: the one place that decides them, for every protocol.
 
-Clients show a token. The *root token* is the first one: all nodes have it in a file, and who shows
-it may do everything. The others are in the replicated state, and have a role:
+Clients show a token. The *root token* is the first one: all nodes have it in a file, and its holder
+may do everything. The others are in the replicated state, and have a role:
 
     read    reads, searches, subscriptions, positions of groups, of what the token's patterns name
     write   also appends, commits, leases, and creating streams that match
     admin   everything, and alone the system's streams, whose names begin with _
 
 Without a root token a node is *open*: whoever reaches it is an admin. While a root token is being
-replaced there are two, equally good. Each node judges for itself: it passes requests on with the
+replaced there are two, equally good. Each node judges for itself: it forwards requests with the
 token they came with.
 """
 
@@ -37,11 +37,11 @@ logger = logging.getLogger(__name__)
 
 _RANKS: Final = {"read": 1, "write": 2, "admin": 3}
 _BURST_S: Final = 1.0
-"""What a token did not use of its quota for so long it may use at once."""
+"""Length of a burst: a token may use this much time's unused quota at once."""
 
 
 class Quota:
-    """So much a second. What exceeds it is paid for by waiting: nothing is counted but one time."""
+    """A rate limit per second. Its only state is the time at which past use is paid off."""
 
     __slots__ = ("_paid_at", "_per_s")
 
@@ -57,19 +57,20 @@ class Quota:
 
 
 def _matcher(patterns: Iterable[str]) -> re.Pattern[str]:
-    """Match the names that any of these patterns names; none for no pattern."""
+    """Return a regular expression that matches any of the patterns; nothing if there are none."""
     return re.compile("|".join(map(fnmatch.translate, patterns)) or r"(?!)")
 
 
 class Caller:
-    """Who asks. `name` is the token's, for people to read."""
+    """The sender of a request. `name` is the token's, for display."""
 
     __slots__ = ("_bytes", "_groups", "_rank", "_requests", "_streams", "name", "token")
 
     def __init__(self, name: str, role: Role | None, token: Token | None = None) -> None:
         self.name = name
         self.token = token
-        """None for who needs none, and for the root token: nobody revokes it."""
+        """The replicated token; None on an open node and for the root token, which is not
+        revocable."""
         self._rank = _RANKS[role] if role is not None else 0
         self._streams = _matcher(token.streams if token is not None else ())
         self._groups = _matcher(token.groups if token is not None else ())
@@ -77,7 +78,7 @@ class Caller:
         self._requests = Quota(token.requests_per_s) if token and token.requests_per_s else None
 
     def may(self, role: Role, *, stream: str | None = None, group: str | None = None) -> bool:
-        """May they do what takes this role, to that stream, for that group?"""
+        """Return whether the caller has this role for that stream and that group."""
         if self._rank == _RANKS["admin"]:
             return True
         return (
@@ -87,7 +88,7 @@ class Caller:
         )
 
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
-        """Raises Problem `forbidden`, which never says whether a thing is there."""
+        """Raise Problem `forbidden` unless `may`; it never reveals whether a thing exists."""
         if not self.may(role, stream=stream, group=group):
             missing = " and ".join(self._missing(role, stream, group))
             raise Problem("forbidden", f"the token {self.name} may not do this: {missing}")
@@ -114,7 +115,7 @@ class Caller:
             self._requests.use(1)
 
     def delay_s(self) -> float:
-        """How long until a request is within the quota."""
+        """Return the time until the next request is within both quotas."""
         return max(self.wait_s(), self._requests.wait_s() if self._requests else 0.0)
 
     def charge(self, size: int) -> None:
@@ -123,32 +124,32 @@ class Caller:
             self._bytes.use(size)
 
     def wait_s(self) -> float:
-        """How long until the bytes used are within the quota."""
+        """Return the time until the bytes used are within the quota."""
         return self._bytes.wait_s() if self._bytes else 0.0
 
 
 ROOT_NAME: Final = "root"
 ANYBODY: Final = Caller("anonymous", "admin")
-"""Who asks an open node."""
+"""The caller of an open node."""
 STRANGER: Final = Caller("", None)
-"""Who shows no good token."""
+"""A caller without a valid token."""
 OWN_NAMES: Final = (ROOT_NAME, ANYBODY.name)
-"""No other token may be called so."""
+"""Reserved names of tokens."""
 
 
 class Access:
-    """Knows who shows which token, on one node."""
+    """One node's look-up of callers by token."""
 
     def __init__(self, roots: Sequence[str], replica: Callable[[], Replica]) -> None:
-        """`roots`: the root tokens. `replica` raises what keeps the node from answering."""
+        """Start with the root tokens `roots`. `replica` raises while the node cannot answer."""
         self.is_open = not roots
         self._roots: dict[bytes, Caller] = {}
         self._replica = replica
         self._callers: dict[bytes, Caller] = {}
-        self.believe(roots)
+        self.set_roots(roots)
 
-    def believe(self, roots: Sequence[str]) -> None:
-        """Take these root tokens from now on, and no other."""
+    def set_roots(self, roots: Sequence[str]) -> None:
+        """Replace the root tokens."""
         before = self._roots
         self._roots = {
             digest: before.get(digest) or Caller(ROOT_NAME, "admin")
@@ -164,14 +165,14 @@ class Access:
         return next(matching, None)
 
     def sign(self, text: str) -> str:
-        """Return what proves to the other nodes that one of them said this."""
+        """Return a signature that proves to other nodes that a node wrote `text`."""
         return self._signed(next(iter(self._roots), b""), text)
 
     def _signed(self, digest: bytes, text: str) -> str:
         return hmac.new(digest, text.encode(), sha256).hexdigest()
 
     def has_signed(self, text: str, signature: str) -> bool:
-        """Whether a node said this. Without a root token nobody can tell."""
+        """Return whether a node signed `text`; always False without a root token."""
         given = signature.encode(errors="surrogateescape")
         return any(
             hmac.compare_digest(self._signed(digest, text).encode(), given)
@@ -179,8 +180,10 @@ class Access:
         )
 
     def caller(self, secret: str | None) -> Caller:
-        """Return who shows this token. Raises Problem `unauthenticated`; NotReady, `not_ready`
-        while this node does not know what was revoked.
+        """Return the caller with this token.
+
+        Raises Problem `unauthenticated`; NotReady or Problem `not_ready` while this node does not
+        know which tokens were revoked.
         """
         if self.is_open:
             return ANYBODY
@@ -190,7 +193,7 @@ class Access:
         if root is not None:
             return root
         digest = digest_of(secret)
-        # Found by a digest, which nobody can choose: how long that takes tells nothing.
+        # No timing attack: the look-up is by digest, which a client cannot choose.
         token = self._replica().tokens.find(digest)
         if token is None:
             raise Problem("unauthenticated", "this token is not known, or was revoked")
@@ -201,7 +204,7 @@ class Access:
         return caller
 
     def check_good(self, caller: Caller) -> None:
-        """Raises Problem `unauthenticated` if their token was revoked or has ended meanwhile."""
+        """Raise Problem `unauthenticated` if the caller's token was revoked or has expired."""
         token = caller.token
         if token is None:
             if caller.name == ROOT_NAME and caller not in self._roots.values():
@@ -214,7 +217,7 @@ class Access:
             raise Problem("unauthenticated", f"the token {token.name} has ended")
 
     def forget(self) -> None:
-        """Called now and then: keep nothing of tokens that are gone."""
+        """Drop the cached callers of revoked tokens. Called periodically."""
         with contextlib.suppress(NotReady):
             for digest in list(self._callers):
                 if self._replica().tokens.find(digest) is None:
@@ -226,7 +229,7 @@ def digest_of(secret: str) -> bytes:
 
 
 def root_tokens(config: NodeConfig) -> list[str]:
-    """Return what `root_token_file` holds, nothing without one. Raises ConfigError."""
+    """Return the tokens in `root_token_file`, none without that setting. Raises ConfigError."""
     path = config.root_token_file
     if path is None:
         return []

@@ -1,8 +1,8 @@
-"""The stream `_audit`: who did which administrative act, when, from where, and what came of it.
+"""The stream `_audit`: who did which administrative act, when, from where, with what outcome.
 
-The leader notes an act once its outcome is known, and then answers; what takes longer goes on in
-the background. The log has a line about each, whatever becomes of the note. Nodes without a root
-token note nothing: they do not know who asks.
+The leader records an act once its outcome is known, and then answers; a slow write goes on in the
+background. The node's log has a line for each act, whatever becomes of the record. Nodes without a
+root token record nothing, since they do not know their callers.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ logger = logging.getLogger(__name__)
 
 AUDIT: Final = "_audit"
 _CONFIG: Final = {"retention.ms": 730 * 86_400_000}
-"""By age alone: nobody gets rid of a note by causing others."""
+"""Retention by age alone, so that nobody can push a record out by causing others."""
 BODY_BYTES_MAX: Final = 64 * KiB
-"""More than any act needs; of a larger body only that is noted."""
+"""Largest body recorded, more than any act needs; a larger one is recorded as too large."""
 QUIET_S: Final = 10.0
-"""Between two notes about the same refusal."""
+"""Least time between two records of the same refusal."""
 COPY_S: Final = 300.0
-"""What a token copies within that time of what it copied before belongs to the same copy."""
+"""Longest pause between a token's requests that still belong to one copy of the data."""
 ANSWER_S: Final = 0.5
-"""So long an answer waits for its note."""
+"""Longest time that an answer waits for its audit record."""
 TRIES_S: Final = 10.0
 _TRY_S: Final = 2.0
 _PAUSE_S: Final = 0.1
@@ -42,38 +42,38 @@ DONE: Final = "done"
 
 
 class Act(msgspec.Struct, frozen=True):
-    """What a reader finds as JSON in the stream `_audit`."""
+    """A record of the stream `_audit`, stored as JSON."""
 
     at: int
-    """Ms since the epoch."""
+    """Time of the act, ms since the Unix epoch."""
     who: str
     """The token's name."""
     address: str
-    """Where the request came from."""
+    """The client's address."""
     request: str
-    """Method and path; `Kafka` and the request's name."""
+    """Method and path; or `Kafka` and the request's name."""
     body: object
     outcome: str
-    """`done`; `begun`, of what is noted before, too; or the code of the error."""
+    """`done`, an error's code, or `begun` for the first of an act's two records."""
     request_id: str
     node: str
-    """The one that noted it."""
+    """Id of the node that recorded the act."""
 
 
 class Audit:
-    """Notes acts, on the leader."""
+    """The writer of `_audit`, on the leader."""
 
     def __init__(self) -> None:
         self.lost = 0
-        """Acts that only the log tells of."""
+        """Count of acts that are in the node's log only."""
         self._under_way: set[asyncio.Task[None]] = set()
         self._refused: dict[tuple[str, str], float] = {}
-        """When a refusal was told last, by who asked and its kind."""
+        """Time of the last recorded refusal, by caller and kind."""
         self._copied: dict[str, float] = {}
-        """When somebody copied data last."""
+        """Time of the last request to copy data, by caller."""
 
     def is_news(self, who: str, kind: str) -> bool:
-        """Whether such a refusal was not told lately; it counts as told now."""
+        """Return whether such a refusal was not recorded lately, and count it as recorded now."""
         now = time.monotonic()
         if now < self._refused.get((who, kind), -QUIET_S) + QUIET_S:
             return False
@@ -82,17 +82,17 @@ class Audit:
         return True
 
     def is_copying(self, who: str) -> bool:
-        """Whether it is noted already that they copy data."""
+        """Return whether the caller's current copy of the data is recorded already."""
         return time.monotonic() < self._copied.get(who, -COPY_S) + COPY_S
 
     def copies(self, who: str) -> None:
-        """Count what they copy now as part of what is noted."""
+        """Extend the caller's recorded copy to now."""
         now = time.monotonic()
         self._copied = {name: at for name, at in self._copied.items() if now < at + COPY_S}
         self._copied[who] = now
 
     async def note(self, replica: Replica, act: Act) -> None:
-        """Return when it is noted, or `ANSWER_S` are over."""
+        """Record an act; return when that is done, or after `ANSWER_S`."""
         if len(self._under_way) >= _UNDER_WAY_MAX:
             self._lose(act, "too many wait to be noted")
             return
@@ -126,6 +126,6 @@ def log(act: Act) -> None:
 
 
 def bounded(body: object) -> object:
-    """Return what an act's note says of a request's body."""
+    """Return a request's body for its audit record, or a remark if it is too large."""
     told = msgspec.to_builtins(body)
     return told if len(msgspec.json.encode(told)) <= BODY_BYTES_MAX else "too large to be noted"

@@ -9,7 +9,7 @@ from ...config import ConfigError, NodeConfig
 
 
 def certificates_of(config: NodeConfig) -> Certificates | None:
-    """Return what the files of `tls_…` hold, None without them. Raises ConfigError."""
+    """Load the files of the `tls_…` settings; None without them. Raises ConfigError."""
     if config.tls_cert is None or config.tls_key is None or config.tls_ca is None:
         return None
     files = TlsFiles(config.tls_cert, config.tls_key, config.tls_ca)

@@ -1,4 +1,4 @@
-"""What all requests to a node share: its replica, its limits, and whether it is stopping."""
+"""State that all requests to a node share: its replica, its limits, and whether it is stopping."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from .turns import Turns
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
-"""Figures that took longer are used again."""
+"""Processor time above which computed vitals are cached."""
 
 
 class Budget:
@@ -39,10 +39,10 @@ class Budget:
         self.taken = 0
 
     def take(self, count: int, size: int = 0) -> None:
-        """Count `count` bytes; raises Problem `throttled`, counting nothing, if it is too much.
+        """Count `count` bytes; raise Problem `throttled`, counting nothing, if they do not fit.
 
-        They are of something that has `size` bytes when it is whole. What is large leaves some room
-        to what is small, so that slow large ones keep nobody out.
+        They are part of something of `size` bytes. Large things must leave some room for small
+        ones, so that slow large ones keep nobody out.
         """
         room = max(0, min(size, self.bytes_max - size) // 4)
         if self.taken + count + room > self.bytes_max:
@@ -58,10 +58,10 @@ class Budget:
         assert self.taken >= 0
 
 
-class Yielding(Protocol):
-    """An open connection, as far as others need its place."""
+class Evictable(Protocol):
+    """An idle connection that can be closed to make room for a new one."""
 
-    def give_way(self) -> None: ...
+    def evict(self) -> None: ...
 
 
 class Poll(NamedTuple):
@@ -72,13 +72,13 @@ class Poll(NamedTuple):
 
 
 class Context:
-    """Lives as long as the node's server; `replica` is None until recovery is over."""
+    """The shared state, for as long as the server lives; `replica` is None during recovery."""
 
     def __init__(self, config: NodeConfig) -> None:
-        """Raises ConfigError if a file that the settings name is not to be had."""
+        """Load the files that the settings name. Raises ConfigError."""
         self.config = config
         self.needs_restart_for: list[str] = []
-        """Settings that were changed since the start and do not count yet."""
+        """Names of settings that were changed since the start and wait for a restart."""
         self.access = Access(root_tokens(config), self.live_replica)
         self.audit = Audit()
         self.leases = HeldLeases(self.live_replica)
@@ -86,26 +86,26 @@ class Context:
         self.replica: Replica | None = None
         self.stopping = False
         self.connections = 0
-        self.idle: dict[Yielding, None] = {}
-        """Open connections for whose clients the node waits, the longest first."""
+        self.idle: dict[Evictable, None] = {}
+        """Connections on which the node waits for the client, the longest idle first."""
         self.non_http: set[asyncio.Transport] = set()
         """Open connections that do not speak HTTP, or have not spoken yet."""
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
         self.answers = Budget("answers", config.answers_bytes_max)
-        self.line = asyncio.Lock()
-        """Held by the one who looks next whether there is room for its answer, of all who wait."""
+        self.retrying = asyncio.Lock()
+        """The lock that lets open reads retry one at a time while the answer budget is full."""
         self.under_way = 0
-        """Requests that are being answered, waiting reads included."""
+        """Count of requests being answered, waiting reads included."""
         self._idle: asyncio.Future[None] | None = None
-        """Somebody waits until no request is under way."""
+        """The future that `wait_idle` awaits."""
         self.unpacking = asyncio.Semaphore(1)
-        """Held while a large batch is looked into: its records may take fifty times its bytes."""
+        """A permit to decode one large batch: its records may take fifty times its bytes."""
         self.polls: dict[asyncio.BaseTransport, Poll] = {}
-        """The reads that wait, each by its client's connection."""
+        """Waiting reads by their clients' connections."""
         self.traffic = Traffic()
         self.turns = Turns()
         self.has_members: Callable[[str], bool] = lambda _: False
-        """Has the group members that speak Kafka's protocol? The leader knows."""
+        """A check whether a group has Kafka members; only the leader knows of any."""
         self._vitals: Vitals | None = None
         self._vitals_until = 0.0
         self._prefix = secrets.token_hex(4)
@@ -114,19 +114,20 @@ class Context:
     def change(
         self, config: NodeConfig, roots: Sequence[str], certificates: Certificates | None
     ) -> None:
-        """Go by these settings from now on, and by what their files hold. Raises BadCertificate,
-        and changes nothing, if others would refuse only the new certificate.
+        """Apply new settings, root tokens and certificates.
+
+        Raises BadCertificate, and changes nothing, if others would refuse only the new certificate.
         """
         if self.certificates is not None and certificates is not None:
             self.certificates.move(certificates)
-        self.access.believe(roots)
+        self.access.set_roots(roots)
         self.config = config
         self.bodies.bytes_max = config.bodies_bytes_max
         self.answers.bytes_max = config.answers_bytes_max
 
     @property
     def has_caught_up(self) -> bool:
-        """Since it started; before that the node shows nothing."""
+        """Whether the node has caught up since it started; until then it serves no reads."""
         return self.replica is not None and self.replica.reads.is_synced
 
     def live_replica(self) -> Replica:
@@ -136,10 +137,10 @@ class Context:
         return self.replica
 
     def vitals(self) -> Vitals:
-        """Return what an operator watches of the replica. Raises Problem `not_ready`.
+        """Return the replica's figures for operators. Raises Problem `not_ready`.
 
-        Counting a long backlog of jobs keeps the loop from all else for half a second. Figures that
-        took long are kept, so that at most a hundredth of the time goes into them.
+        Counting a long backlog of jobs blocks the event loop for half a second. Figures that took
+        long are cached, so that they cost a hundredth of the time at most.
         """
         replica = self.live_replica()
         if self._vitals is None or time.monotonic() >= self._vitals_until:
@@ -151,8 +152,9 @@ class Context:
         return self._vitals
 
     def check_session(self, cluster_id: str | None) -> None:
-        """Refuse who remembers another cluster: its indexes, producers and streams mean nothing
-        here. Raises Problem `session_lost`, or `not_ready` while this node does not know its own.
+        """Refuse a client of another cluster, whose Raft indexes and ids mean nothing here.
+
+        Raises Problem `session_lost`, or `not_ready` while this node does not know its own cluster.
         """
         own = self.live_replica().status.cluster_id if cluster_id is not None else None
         if own == cluster_id:
@@ -163,14 +165,14 @@ class Context:
         raise Problem("session_lost", detail, cluster_id=own)
 
     def stream_config(self, stream: str) -> StreamConfig:
-        """Return a stream's settings; none if it is not known here, apply has the last word."""
+        """Return a stream's settings; empty if it is unknown here, where apply may find it."""
         try:
             return self.live_replica().reads.stream_config(stream)
         except UnknownStream:
             return {}
 
     def request_id(self, given: str | None) -> str:
-        """Return the id the client gave if it is a decent one, else a new one."""
+        """Return the client's request id if it is well-formed, else a new one."""
         if given is not None and _REQUEST_ID.fullmatch(given):
             return given
         return f"{self._prefix}-{next(self._numbers):x}"
@@ -192,11 +194,11 @@ class Context:
 
     @contextmanager
     def waiting(self, connection: asyncio.BaseTransport, caller: Caller) -> Iterator[None]:
-        """Make room for the one read that waits on a client's connection.
+        """Register the one waiting read of a client's connection.
 
-        Whoever loses the connection cancels it; when the node stops it ends with `shutting_down`,
-        when the caller's token ends with `unauthenticated`. Raises Problem `throttled` when too
-        many wait.
+        Losing the connection cancels the read. It ends with `shutting_down` when the node stops,
+        and with `unauthenticated` when the caller's token ends. Raises Problem `throttled` if too
+        many reads wait.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -216,13 +218,13 @@ class Context:
             del self.polls[connection]
 
     def stop_intake(self) -> None:
-        """From now on refuse what comes, and end the reads that wait."""
+        """Refuse all further requests, and end the waiting reads."""
         self.stopping = True
         for poll in self.polls.values():
             poll.task.cancel()
 
     def end_of(self, caller: Caller) -> Problem | None:
-        """Return why what this caller has open ends now; None if it goes on."""
+        """Return the problem that ends this caller's open reads now; None if they go on."""
         try:
             self.check_stopping()
             self.access.check_good(caller)
@@ -232,14 +234,14 @@ class Context:
             pass  # it will be known soon, and nothing is shown before
         return None
 
-    def look_at_callers(self) -> None:
-        """Called now and then: end the reads of those whose tokens are no good any more."""
+    def check_tokens(self) -> None:
+        """End the waiting reads whose tokens were revoked or have expired. Called periodically."""
         for poll in self.polls.values():
             if self.end_of(poll.caller) is not None:
                 poll.task.cancel()
         self.access.forget()
 
     def check_stopping(self) -> None:
-        """Raises Problem `shutting_down`."""
+        """Raise Problem `shutting_down` if the node is stopping."""
         if self.stopping:
             raise Problem("shutting_down", "this node is stopping; ask another one")

@@ -1,4 +1,4 @@
-"""Leases whose holders stay connected: they end soon after the connection, not by their time."""
+"""Leases whose holders stay connected, and that end soon after the connection does."""
 
 from __future__ import annotations
 
@@ -13,11 +13,11 @@ from ....replication.replica import Replica
 from ..problems import Problem
 
 AWAY_S: Final = 0.5
-"""Who lost no more than the connection is back before: at another node, or through one."""
+"""Grace period for a holder that lost only its connection, and comes back through any node."""
 _TIMEOUT_S: Final = 5.0
 
 Lease: TypeAlias = tuple[str, str, str]
-"""Group, stream, and the member that has it, or asks for it."""
+"""Group, stream, and the member that holds or asks for the lease."""
 
 
 class _Asked:
@@ -25,18 +25,20 @@ class _Asked:
 
 
 class HeldLeases:
-    """Those of the leader's clients. What other nodes pass on ends with its client, too."""
+    """The held leases on the leader. A forwarded request ends with its client too."""
 
     def __init__(self, live_replica: Callable[[], Replica]) -> None:
         self._live_replica = live_replica
         self._newest: WeakValueDictionary[Lease, _Asked] = WeakValueDictionary()
-        """The last request for each lease, as long as it is under way, or its lease may end."""
+        """The newest request for each lease, while it is under way or may still end the lease."""
         self._ending: set[asyncio.Task[None]] = set()
 
     @contextlib.contextmanager
     def asked(self, lease: Lease, *, is_gone: Callable[[], bool]) -> Iterator[None]:
-        """While a request for `lease` is answered: end it soon if this is cancelled because the
-        client `is_gone`, and does not ask again.
+        """Track a request for `lease`.
+
+        If it is cancelled because the client `is_gone`, the lease ends soon, unless the client asks
+        again.
         """
         request = self._newest[lease] = _Asked()
         try:
@@ -49,7 +51,7 @@ class HeldLeases:
             raise
 
     async def _end(self, lease: Lease, request: _Asked) -> None:
-        """Have it expire, unless its holder came back: that goes on if nobody asked for it."""
+        """Let the lease expire unless its holder is back; it can renew if nobody took over."""
         await asyncio.sleep(AWAY_S)
         if self._newest.get(lease) is not request:
             return

@@ -9,15 +9,15 @@ from .context import Context
 from .turns import Share
 
 FIRST_REQUEST_TIMEOUT_S: Final = 30.0
-"""A connection whose first request has not come by then is closed."""
+"""Time after which a connection without a first request is closed."""
 
 
 class ConnectionSlot:
-    """One connection's place among those that are open.
+    """One connection's place among the open ones.
 
-    Beyond `connections_max` the one gives way that has kept the node waiting for longest: for a
-    request, the rest of a body, or room for an answer. If the node waits for nobody, the newcomer
-    is told that there are too many; beyond twice as many it is cut off.
+    Beyond `connections_max`, the connection is closed that has kept the node waiting longest: for a
+    request, the rest of a body, or room for an answer. If the node waits for none, the new client
+    is told that there are too many; beyond twice the limit it is cut off.
     """
 
     __slots__ = ("_context", "_is_left", "_silence", "_transport", "is_surplus", "share")
@@ -30,7 +30,7 @@ class ConnectionSlot:
         self._is_left = False
         limit = context.config.connections_max
         if context.connections >= limit and context.idle:
-            next(iter(context.idle)).give_way()
+            next(iter(context.idle)).evict()
         context.connections += 1
         self.is_surplus = context.connections > limit
         if context.connections > 2 * limit:
@@ -41,23 +41,23 @@ class ConnectionSlot:
         self.rest()
 
     def rest(self) -> None:
-        """From now on the node waits for the client."""
+        """Mark the connection as idle: the node waits for the client."""
         if not self._is_left:
             self._context.idle[self] = None
 
     def heard(self) -> None:
-        """The client has done what the node waited for."""
+        """Mark the connection as active: the client has done what the node waited for."""
         self._context.idle.pop(self, None)
         if self._silence is not None:
             self._silence.cancel()
             self._silence = None
 
-    def give_way(self) -> None:
+    def evict(self) -> None:
         self._transport.abort()
         self.leave()
 
     def leave(self) -> None:
-        """The connection is lost."""
+        """Free the slot of a lost connection."""
         if not self._is_left:
             self._is_left = True
             self._context.connections -= 1

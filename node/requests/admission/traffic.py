@@ -1,4 +1,4 @@
-"""How many requests were answered how, and how fast, by their routes."""
+"""Counts and durations of requests, by route."""
 
 from __future__ import annotations
 
@@ -8,22 +8,23 @@ from ....replication.measures import Durations
 
 BOUNDS_S: Final = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 5.0, 10.0)
 APPENDS: Final = (("/v1/streams/{stream}/records", "POST"), ("door", "APPEND"))
-"""Routes: over HTTP, and as frames."""
+"""The routes of appends, over HTTP and as frames."""
 
 
 class Traffic:
-    """Bounded by the number of routes, which are pairs of an address's template and a method."""
+    """Statistics by route, which is a path template and a method; so their size is bounded."""
 
     def __init__(self) -> None:
         self.requests: dict[tuple[str, str, str], int] = {}
-        """By route, method and class of status; the class is `gone` if nobody took the answer."""
+        """Counts by path, method and class of status; the class is `gone` if the client left first.
+        """
         self.durations: dict[tuple[str, str], Durations] = {}
-        """By route and method; reads that waited for records are left out."""
+        """Durations by path and method; reads that waited for records are left out."""
         self.appends = Durations(BOUNDS_S)
-        """Of all `APPENDS`."""
+        """Durations of all `APPENDS` together."""
 
     def count_answer(self, route: tuple[str, str], status: int | None) -> None:
-        """`status` None: nobody took it."""
+        """Count one answer; `status` is None if the client left before it."""
         key = (*route, "gone" if status is None else f"{status // 100}xx")
         self.requests[key] = self.requests.get(key, 0) + 1
 

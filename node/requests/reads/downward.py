@@ -26,10 +26,10 @@ from .pages import Page, first_offset, hold, offset_at, take_batches, take_recor
 
 
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
-    """Look at about `max_bytes` bytes downward from where the query begins; `info` is the stream.
+    """Return a page of about `max_bytes` scanned bytes, downward from the query's start.
 
-    Its `held_bytes` are the caller's to give back. Raises Problem `throttled`, and what
-    `Reads.read` raises.
+    The caller gives back the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
+    raises.
     """
     replica = context.live_replica()
     if not isinstance(query.timestamp, UnsetType):
@@ -61,7 +61,7 @@ async def _start(context: Context, query: ReadQuery, info: StreamInfo) -> int:
 
 
 async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery) -> None:
-    """Move what the query wants to the page, until that has enough."""
+    """Add the records that the query wants to the page, until it is full."""
     replica, name = context.live_replica(), info.name
     key = query.key_bytes
     low = page.result.log_start_offset
@@ -88,7 +88,7 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
             records_max = INTEGER_MAX
             descent.at, bottom = await replica.indexes.skip_absent_down(name, key, low, descent.at)
         try:
-            bytes_max = query.max_bytes - page.looked_at
+            bytes_max = query.max_bytes - page.scanned_bytes
             batches = await descent.next(max(low, bottom), bytes_max, records_max)
         except OffsetTrimmed:
             low = max(low, replica.reads.stream(name).log_start_offset)

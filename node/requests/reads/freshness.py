@@ -1,4 +1,4 @@
-"""How new an answer has to be; what a follower does before it says that something is missing."""
+"""Freshness of reads: waiting for a Raft index, and catching up before a refusal."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ from ..queries import LevelQuery
 T = TypeVar("T")
 
 LEVEL_TIMEOUT_S: Final = 5.0
-"""Longest wait for an index, or for the leader's word, before a read is refused."""
+"""Longest wait for a Raft index or a read barrier before a read is refused."""
 
 _SECOND_LOOK_S: Final = 1.0
 _START_S: Final = 1.0
-"""So long a node that has not caught up since it started lets a request wait."""
+"""Longest wait of a request at a node that has not caught up since it started."""
 _POLL_S: Final = 0.02
 _DOUBT_S: Final = 0.5
-"""An index that was not applied by then may be another log's."""
+"""Wait for a Raft index after which the leader is asked whether it exists at all."""
 
 
 async def started(context: Context) -> None:
@@ -44,10 +44,10 @@ async def started(context: Context) -> None:
 
 
 async def reach_index(context: Context, index: int) -> None:
-    """Return once this node has applied entry `index`.
+    """Return once this node has applied the Raft index `index`.
 
-    Raises NoLeader, NotCaughtUp: with `log_end` if there is no such entry. Everything that was
-    acknowledged is here then, so it is another cluster's, or of a log that was set back since.
+    Raises NoLeader, or NotCaughtUp: with `log_end` if no such entry exists. The node has all that
+    was acknowledged then, so the index is another cluster's, or from before a restore.
     """
     replica = context.live_replica()
     with contextlib.suppress(NotCaughtUp):
@@ -65,7 +65,7 @@ async def reach_index(context: Context, index: int) -> None:
 
 
 async def caller_of(context: Context, secret: str | None) -> Caller:
-    """Return who shows this token. Raises Problem `unauthenticated`; NotReady."""
+    """Return the caller with this token. Raises Problem `unauthenticated`; NotReady."""
     access = context.access
     if not access.is_open and not context.has_caught_up and not access.is_root(secret):
         await started(context)
@@ -91,8 +91,9 @@ def check_lag(query: LevelQuery, lag_ms: int) -> None:
 
 
 async def with_stream(context: Context, name: str, stream_id: str | None = None) -> StreamInfo:
-    """Return the stream as it is here. Raises UnknownStream if it is nowhere, StreamReplaced if it
-    is another one than `stream_id`.
+    """Return a stream's description, after catching up if it seems missing.
+
+    Raises UnknownStream; StreamReplaced if its id is not `stream_id`.
     """
     replica = context.live_replica()
     try:
@@ -112,10 +113,10 @@ async def find_or_catch_up(context: Context, find: Callable[[], T], missing: typ
 
 
 async def before_refusing(context: Context) -> None:
-    """Catch up with the leader, so that a follower refuses only what is not there anywhere.
+    """Catch up with the leader, so that a follower refuses only what exists nowhere.
 
-    Whoever created a stream or appended to it on another node a moment ago would otherwise be told
-    that it does not exist. Nobody to ask: what is known here has to do.
+    A client that has just created a stream on another node would otherwise be told that it does not
+    exist. Without a leader, local state has to do.
     """
     replica = context.live_replica()
     if not replica.status.is_leader:

@@ -1,4 +1,4 @@
-"""A page of records, which is what a read answers: those that its query wants from an offset on.
+"""Pages of records, the answers to reads: what a query wants from an offset upward.
 
 `downward.py` reads pages the other way.
 """
@@ -35,35 +35,33 @@ from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
 
 _RECORD_BYTES: Final = 200
-"""What a decoded record takes beside its bytes."""
+"""Memory overhead of a decoded record."""
 _ON_LOOP_ROWS: Final = 1_000
-"""More records of a Kafka batch are decoded on a thread: 2 µs each, in Python. So are compressed
-ones, of which a few bytes may stand for many megabytes.
-"""
+"""Most records of a Kafka batch that are decoded on the event loop, at 2 µs each. Compressed
+batches always go to a thread: a few bytes may stand for many megabytes."""
 _UNCOUNTED_BYTES: Final = 16 * KiB
-"""So much a page may hold before it is counted: with batches of one record each, counting takes as
-long as reading.
-"""
+"""Bytes that a page may hold before they are counted: with batches of one record, counting each
+takes as long as reading it."""
 _FEW: Final = 4
-"""One part in so many of a batch."""
+"""A read that wants at most 1/_FEW of a batch decodes only that part."""
 
 
 @dataclass(slots=True)
 class Page:
-    """What one look at the log gave."""
+    """The result of one read of a stream."""
 
     result: ReadResult
     records: list[StoredRecord]
     start: int
-    """Where the read began."""
+    """The offset at which the read began."""
     next_offset: int
-    """Where to go on: the end of what was looked at."""
+    """The offset of the next read: the end of what was scanned."""
     held_bytes: int
-    """Size of the batches, and of the records in them, counted in the node's budget for answers."""
-    looked_at: int = 0
-    """Bytes of the batches that were looked into, unpacked."""
+    """Bytes of the node's answer budget held for the batches and their records."""
+    scanned_bytes: int = 0
+    """Unpacked bytes of the batches that were scanned."""
     batches: list[Batch] = field(default_factory=list)
-    """Instead of records, if batches are wanted as they are."""
+    """Stored batches, instead of records, for a read that wants them unchanged."""
 
     @property
     def is_empty(self) -> bool:
@@ -84,7 +82,7 @@ async def first_offset(context: Context, query: ReadQuery, info: StreamInfo) -> 
 async def check_unit(context: Context, info: StreamInfo, ms: int) -> None:
     """Raise Problem `invalid_request` for a time that seems to be in seconds.
 
-    Who has always sent seconds goes on: then all records of the stream have them.
+    A stream whose records all have such times is exempt, so its writers keep working.
     """
     if not looks_like_seconds(ms):
         return
@@ -121,14 +119,13 @@ async def read_page(
     wait_ms: int = 0,
     as_batches: bool = False,
 ) -> Page:
-    """Look at about `bytes_max` bytes from `first` on; at the high watermark wait up to `wait_ms`.
+    """Return a page of about `bytes_max` bytes from `first` on; at the end wait up to `wait_ms`.
 
-    Bytes are counted as they are when unpacked: a little that is compressed can be very much. With
-    `as_batches` only what Kafka's clients sent is unpacked, and the others are counted as they are.
+    Bytes count unpacked, since little compressed data can be very much. With `as_batches` only
+    Kafka's batches are unpacked, and the others count as stored.
 
-    `stream` says which one, as it was when the read began: StreamReplaced if its name means another
-    one now. Its `held_bytes` are the caller's to give back. Raises Problem `throttled`, and what
-    `Reads.read` raises.
+    The caller gives back the page's `held_bytes`. Raises StreamReplaced if the name of `stream`
+    belongs to another one by now, Problem `throttled`, and what `Reads.read` raises.
     """
     replica, start = context.live_replica(), first
     if (key := query.key_bytes) is not None:
@@ -158,7 +155,7 @@ async def read_page(
 
 
 def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int:
-    """Return how many bytes have as many records as the query wants, if they are like most."""
+    """Estimate the bytes of `query.limit` records from the stream's average record."""
     count = stream.high_watermark - stream.log_start_offset
     if query.key is not UNSET or not count:
         return bytes_max
@@ -166,7 +163,7 @@ def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int
 
 
 def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
-    """Are records wanted behind these? Then they are larger than most of the stream's."""
+    """Return whether the estimate fell short, so that wanted records lie behind the result."""
     if not result.batches:
         return False
     count = sum(batch.count for batch in result.batches) - (start - result.batches[0].base_offset)
@@ -183,7 +180,7 @@ def hold(context: Context, page: Page, size: int) -> None:
 async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max: int) -> None:
     """Keep whole batches up to the one with the last record that the query wants.
 
-    Those that Kafka's clients sent are packed as ours for it, and counted as what they are then.
+    Batches from Kafka's clients are repacked in our format, and count with their new size.
     """
     left, end, size = query.limit, end_offset(query), 0
     for batch in page.result.batches:
@@ -215,18 +212,18 @@ async def take_batches(
     bytes_max: int,
     take: Callable[[Batch, Buffer], bool],
 ) -> bool:
-    """Have `take` look into each batch with its unpacked body, until it returns False.
+    """Call `take` with each batch and its unpacked body, until it returns False.
 
-    Returns False when the page has enough: by `take`, or because `bytes_max` bytes were looked at.
+    Returns False when the page is full: by `take`, or because `bytes_max` bytes were scanned.
     """
     share, worked_s, uncounted, has_room = Share(), 0.0, 0, True
     for batch in batches:
         body = batch.body if batch.codec == CODEC_NONE else await _unpacked(batch)
         size = BATCH_HEADER_SIZE + len(body)
-        if page.looked_at and page.looked_at + size > bytes_max:
+        if page.scanned_bytes and page.scanned_bytes + size > bytes_max:
             has_room = False
             break
-        page.looked_at += size
+        page.scanned_bytes += size
         uncounted += len(body)
         if uncounted > _UNCOUNTED_BYTES:
             hold(context, page, uncounted)
@@ -242,11 +239,11 @@ async def take_batches(
             await context.turns.take(share, int(worked_s * 1e6))
             worked_s, uncounted = 0.0, 0
     hold(context, page, uncounted)
-    return has_room and page.looked_at < bytes_max
+    return has_room and page.scanned_bytes < bytes_max
 
 
 def _take_up(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Move the records that the query wants to the page; False once it has enough."""
+    """Add the records that the query wants to the page; return False once it is full."""
     if _is_whole(page, query, batch, body):
         page.records += batch.records(body)
         page.next_offset = batch.next_offset
@@ -264,7 +261,7 @@ def _take_up(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 
 
 def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Does the page take all of the batch, and go on? So it is with most that are small."""
+    """Return whether the page takes the whole batch and has room left: the fast path."""
     return (
         query.key is UNSET
         and page.next_offset <= batch.base_offset
@@ -277,10 +274,10 @@ def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 def take_records(
     page: Page, query: ReadQuery, records: Iterable[StoredRecord], body_bytes: int, *, passed: int
 ) -> bool:
-    """Move the records that have the query's key to the page; False once it has enough.
+    """Add the records that have the query's key to the page; return False once it is full.
 
-    Of a body larger than `max_bytes` it takes those that fit, one at least. The page goes on at the
-    last record's offset plus `passed`.
+    From a body larger than `max_bytes` it takes those that fit, one at least. The page goes on at
+    the last record's offset plus `passed`.
     """
     key = query.key_bytes
     bytes_left = query.max_bytes if BATCH_HEADER_SIZE + body_bytes > query.max_bytes else None
@@ -300,14 +297,14 @@ def take_records(
 
 
 def _is_few(query: ReadQuery, batch: Batch, body: Buffer) -> bool:
-    """Is so little of the batch wanted that to decode only this is less work?"""
+    """Return whether so little of the batch is wanted that decoding only that is cheaper."""
     if not isinstance(query.key, UnsetType):
         return False
     return _FEW * query.limit <= batch.count or _FEW * query.max_bytes <= len(body)
 
 
 class TextRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record in JSON: text as it is; bytes that are no UTF-8 as base64, under the other name."""
+    """A record in JSON. Bytes that are no UTF-8 come as base64, in `key_b64` and `value_b64`."""
 
     offset: int
     timestamp: int
@@ -317,16 +314,15 @@ class TextRecord(msgspec.Struct, frozen=True, gc=False):
     value_b64: str | UnsetType
     headers: Mapping[str, str]
     header_list: Sequence[tuple[str, str | dict[str, str] | None]] | UnsetType
-    """All headers as pairs of name and value, where `headers` lacks some of them: bytes, which are
-    `{"b64": …}`, null, and several of one name.
-    """
+    """All headers as pairs of name and value, if `headers` cannot hold some: values that are bytes
+    (`{"b64": …}`) or null, and repeated names."""
 
 
 class PackedRecord(StoredRecord, frozen=True, gc=False):
     """A record in msgpack."""
 
     header_list: Sequence[tuple[str, Any]] | UnsetType = UNSET
-    """Pairs as in JSON, with bytes as they are: text, binary or nil."""
+    """All headers as pairs of name and value, as in JSON; a value is text, binary or nil."""
 
 
 R = TypeVar("R", bound=TextRecord | StoredRecord)

@@ -17,7 +17,7 @@ is the parameter `if_offset`; `Idempotency-Key` is a header as always.
 
 All of it is checked, and decoded once, before the leader takes it; a body is kept as it came. The
 records are not. What is larger than a MiB, or compressed and larger than a quarter of one, is
-looked at on another thread, one at a time.
+checked on another thread, one at a time.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ from .compression import INLINE_BYTES_MAX, compressed, compressed_inline
 from .contents import Contents, contents_of
 
 _PLAIN_INLINE_BYTES_MAX: Final = 1024 * KiB
-"""Records that are not compressed are decoded with Python's lock held, on whichever thread."""
+"""Largest uncompressed body checked on the event loop; decoding holds the GIL on any thread."""
 _ZEROS: Final = ("base_offset", "timestamp", "term", "index")
 
 
 class Sent(msgspec.Struct, frozen=True):
-    """An append as it came."""
+    """An append as the client sent it, unchecked."""
 
     stream: str
     raw: bytes
@@ -61,7 +61,7 @@ class Sent(msgspec.Struct, frozen=True):
 
 
 async def append_of(context: Context, sent: Sent) -> Append:
-    """Return what the replica appends. Raises Problem."""
+    """Check a client's batch; return the append for the replica. Raises Problem."""
     batch = _checked(sent.raw)
     config = context.stream_config(sent.stream)
     contents = await _contents_of(context, batch)
@@ -69,10 +69,7 @@ async def append_of(context: Context, sent: Sent) -> Append:
 
 
 def small_append_of(context: Context, sent: Sent) -> Append | None:
-    """Return the same at once; None if that takes so long that it is another thread's.
-
-    Raises Problem.
-    """
+    """Do as `append_of` without waiting; None if the batch needs a thread. Raises Problem."""
     batch = _checked(sent.raw)
     config = context.stream_config(sent.stream)
     try:
@@ -137,7 +134,7 @@ def _parsed(raw: bytes) -> Batch:
 
 
 def _wrong_field(raw: bytes) -> str:
-    """Return why these bytes are no batch."""
+    """Return the name of the field that makes these bytes no batch."""
     if len(raw) < BATCH_HEADER_SIZE:
         return "body"
     if raw[4:6] != b"CL":

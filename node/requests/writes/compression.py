@@ -13,7 +13,7 @@ from ....replication.types import Append, StreamConfig
 from ....storage.batches.codec import CODEC_NONE, CODECS, pack
 
 INLINE_BYTES_MAX: Final = 256 * KiB
-"""Larger bodies are compressed on another thread: zstd takes 2 ms and more for a MiB."""
+"""Largest body compressed on the event loop: zstd takes 2 ms and more for a MiB."""
 
 
 async def compressed(config: StreamConfig, append: Append) -> Append:
@@ -29,7 +29,7 @@ async def compressed(config: StreamConfig, append: Append) -> Append:
 
 
 def compressed_inline(config: StreamConfig, append: Append) -> Append | None:
-    """Do the same on this thread; None if that would take long."""
+    """Do as `compressed` on this thread; return None if that would take long."""
     codec = _codec_for(config, append)
     if codec == CODEC_NONE:
         return append
@@ -46,7 +46,7 @@ def _with_body(append: Append, codec: int, packed: bytes) -> Append:
 
 
 def _codec_for(config: StreamConfig, append: Append) -> int:
-    """What the settings say; what this version does not know is none."""
+    """Return the codec to use; none if already compressed, or the setting is unknown."""
     if append.codec != CODEC_NONE:
         return CODEC_NONE
     return CODECS.get(str(config.get("compression.type")), CODEC_NONE)

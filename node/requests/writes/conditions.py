@@ -16,48 +16,47 @@ from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
-"""The offset behind which nothing may be; -1: nothing at all."""
+"""An offset after which no matching record may exist; -1: none at all."""
 
 
 class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
-    """No record of this key behind offset `since`."""
+    """The condition that no record with this key lies after the offset `since`."""
 
     since: After
-    """The offset behind which the key may not be; -1: it may not be there at all."""
+    """Offset after which the key must not occur; -1: it must not occur at all."""
     key: str | UnsetType = UNSET
     key_b64: str | UnsetType = UNSET
 
 
 class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
-    """No record behind offset `after` that a search of the index with `eq` would find."""
+    """The condition that a search of a secondary index for `eq` finds no record after `after`."""
 
     index: str
-    """Name of an index."""
+    """Name of a secondary index."""
     eq: str | int | float | bool
-    """A value: a number, true or false as JSON has it, or a text as in a search, where `"4711"` is
-    the number on a `value:` index, unless `type` is `text`.
-    """
+    """The value: a JSON number or boolean, or a text as in a search, where `"4711"` is the number
+    on a `value:` index unless `type` is `text`."""
     after: After
-    """The offset behind which nothing may be found; -1: nothing at all."""
+    """Offset after which no record may match; -1: none may match at all."""
     type: TermType = "auto"
     """Type of `eq`, as in a search."""
 
 
 CONDITIONS_MAX: Final = 100
-"""Of a kind, in one append: each may have to be looked up."""
+"""Limit of one append's conditions of each kind, since each may need a look-up."""
 T = TypeVar("T")
 Several: TypeAlias = Annotated[list[T], Meta(min_length=1, max_length=CONDITIONS_MAX)]
 
 
 class Condition(msgspec.Struct, forbid_unknown_fields=True):
-    """All that are given have to hold."""
+    """Conditions of an append; all that are given have to hold."""
 
     offset: Count | UnsetType = UNSET
-    """The stream's next record gets this offset."""
+    """The offset that the stream's next record must get."""
     unchanged: Unchanged | Several[Unchanged] | UnsetType = UNSET
-    """A key has no new record, or none of several has."""
+    """One or more keys that must have no new record."""
     no_match: NoMatch | Several[NoMatch] | UnsetType = UNSET
-    """An index finds no new record, or finds none for several values."""
+    """One or more values for which a secondary index must find no new record."""
 
 
 _condition_decoder: Final = msgspec.json.Decoder(Condition)
@@ -93,7 +92,7 @@ def _condition_of(text: str) -> Condition:
 
 
 def records_excluded(condition: Condition) -> Iterator[NoRecord]:
-    """Yield the records that there must not be. Raises Problem."""
+    """Yield the records that must not exist. Raises Problem."""
     if condition.offset is condition.unchanged is condition.no_match is UNSET:
         raise invalid("if", "wanted offset, unchanged or no_match")
     for unchanged in _listed(condition.unchanged):

@@ -24,20 +24,20 @@ from ....storage.filesystem import Buffer
 from ..problems import invalid
 
 _encoder: Final = msgspec.msgpack.Encoder()
-"""Writes rows as `encode_rows` does, but for empty headers."""
+"""An encoder that writes rows as `encode_rows` does, except for empty headers."""
 _keyless_decoder: Final = msgspec.msgpack.Decoder(list[tuple[None, bytes, None, None]])
 _keyed_decoder: Final = msgspec.msgpack.Decoder(list[tuple[bytes, bytes, None, None]])
 _key, _value = itemgetter(0), itemgetter(1)
 
 
 class Contents(NamedTuple):
-    """What has to be known of a body's records."""
+    """The facts about a body's records that an append needs."""
 
     record_bytes_max: int
     max_timestamp: int | None
     digest: bytes
     keyless: int
-    """Records without a key."""
+    """Count of records without a key."""
 
 
 _Found: TypeAlias = tuple[list[int], int, int | None]
@@ -45,9 +45,9 @@ _Found: TypeAlias = tuple[list[int], int, int | None]
 
 
 def contents_of(batch: Batch, bytes_max: int) -> Contents:
-    """Return what is in the body of a batch whose header is right. Raises Problem.
+    """Check the body of a batch whose header is valid; return its facts.
 
-    Raises UnpacksTooLarge if its records take more than `bytes_max`.
+    Raises Problem; UnpacksTooLarge if its records take more than `bytes_max`.
     """
     try:
         body = batch.unpacked(bytes_max)
@@ -64,7 +64,7 @@ def contents_of(batch: Batch, bytes_max: int) -> Contents:
 
 
 def _check_count(batch: Batch, body: Buffer) -> None:
-    """Decode no more rows than there may be: one of five bytes takes a hundred in memory."""
+    """Check the array's length before decoding: a row of five bytes takes a hundred in memory."""
     match bytes(body[:1]):
         case b"\xdc":
             count = int.from_bytes(body[1:3], "big")
@@ -79,9 +79,9 @@ def _check_count(batch: Batch, body: Buffer) -> None:
 
 
 def _of_bare_records(body: Buffer, count: int) -> _Found | None:
-    """Look at records of a value and nothing else, or of a key and a value.
+    """Check, the fast way, records that have only a value, or only a key and a value.
 
-    Returns None if some are others, or if the body is longer than it has to be.
+    Returns None if there are other records, or if the body is longer than it has to be.
     """
     start = 1 if count < 16 else 3
     is_keyless = body[start + 1 : start + 2] == b"\xc0"
@@ -109,7 +109,7 @@ def _packed_bytes(lengths: list[int]) -> int:
 
 
 def _of_any_records(body: Buffer) -> _Found:
-    """Raises CorruptBatch, and Problem if the body is written in another way than it should be."""
+    """Check any records. Raises CorruptBatch; Problem if the body is not in its canonical form."""
     rows = decode_rows(body)
     keys, _, headers, stamps = zip(*rows, strict=True)
     given = [each for each in headers if each is not None]

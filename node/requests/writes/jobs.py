@@ -1,8 +1,8 @@
-"""What a worker says and wants: the records that it gets, and dead letters.
+"""A worker's request on the leader: its reports, its new jobs, and dead letters.
 
-A record that was tried as often as it may be becomes a dead letter: it goes into another stream and
-is done, both in one entry. That happens when its worker says that it failed, or when it would be
-handed out once more, as its worker fell silent.
+A record that has used up its attempts becomes a dead letter: one Raft entry appends it to another
+stream and marks it done. That happens when its worker reports a failure, or when it would be handed
+out once more because its worker fell silent.
 """
 
 from __future__ import annotations
@@ -42,18 +42,17 @@ from .compression import compressed
 logger = logging.getLogger(__name__)
 
 BYTES_MAX: Final = 1 * MiB
-"""A worker gets no more records once those it gets take so much."""
+"""Limit of the records in one answer to a worker."""
 MARKS: Final = ("cute-stream", "cute-offset", "cute-group", "cute-attempts", "cute-error")
 """Headers of a dead letter: where its record was, who gave it up, after how many attempts, why."""
 STREAM_ID: Final = "cute-stream-id"
-"""Header of a notice: a dead letter whose record its stream does not take, and which says where
-that is. The id tells the record's stream from a later one of the same name.
-"""
+"""Header of a notice: a dead letter that only points to its record, because its stream refused the
+record itself. The id tells the record's stream from a later one of the same name."""
 NOTICE_KEY_MAX: Final = 1_000
-"""Bytes of a key that a notice has, too."""
+"""Longest key that a notice takes over from its record, in bytes."""
 ERROR_CHARS_MAX: Final = 500
 AGAIN_MS: Final = 60_000
-"""So long a record waits that cannot become a dead letter."""
+"""Delay before the next try for a record that cannot become a dead letter."""
 
 
 class Failed(NamedTuple):
@@ -65,16 +64,16 @@ class Failed(NamedTuple):
 class DeadLetters(NamedTuple):
     stream: str
     attempts: int
-    """After so many a record becomes one."""
+    """Attempts after which a record becomes a dead letter."""
 
 
 @dataclass(frozen=True, slots=True)
 class Handed:
     taken: TakenJobs
     records: Sequence[StoredRecord]
-    """Those of the jobs, as far as there are any."""
+    """The records of the jobs, except those that are gone."""
     held_bytes: int
-    """Of these, counted in the node's budget for answers: the caller's to give back."""
+    """Bytes of the answer budget that the records hold; the caller gives them back."""
 
 
 class WorkerCall:
@@ -90,10 +89,10 @@ class WorkerCall:
         self._timeout_s = timeout_s
 
     async def run(self, failed: Sequence[Failed], wait_s: float) -> Handed:
-        """Note what the worker says, and hand out records, waiting up to `wait_s` for the first.
+        """Apply the worker's reports, and hand out records, waiting up to `wait_s` for the first.
 
-        Raises what `Jobs.work` raises; UnknownStream for that of dead letters, too; Problem
-        `throttled`. All that it notes may be said again.
+        Every report is safe to repeat. Raises what `Jobs.work` raises; UnknownStream, also for the
+        stream of dead letters; Problem `throttled`.
         """
         await self._replica.jobs.catch_up(self._timeout_s)
         if self._dead_letters is not None:
@@ -114,14 +113,16 @@ class WorkerCall:
             work = silent(work)
 
     async def _fail(self, failed: Failed) -> list[ReturnedJobs]:
-        """Return what is to be tried again."""
+        """Make dead letters of failed jobs without attempts left; return the jobs to try again."""
         lease, offsets = failed.jobs.lease, failed.jobs.offsets
         stuck: list[int] = []
         if self._dead_letters is not None:
             attempts = self._replica.jobs.attempts(self._work.group, self._work.stream, failed.jobs)
             limit = self._dead_letters.attempts
             over = [offset for offset, count in attempts.items() if count >= limit]
-            stuck = await self._bury(self._dead_letters, LeasedJobs(lease, over), failed.error)
+            stuck = await self._make_dead_letters(
+                self._dead_letters, LeasedJobs(lease, over), failed.error
+            )
         return [
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
             ReturnedJobs(lease, offsets, failed.delay_ms, is_tried=True),
@@ -135,7 +136,9 @@ class WorkerCall:
             over = [offset for offset, attempt in jobs if attempt > limit]
             jobs = [(offset, attempt) for offset, attempt in jobs if attempt <= limit]
             error = "its worker fell silent"
-            stuck = await self._bury(self._dead_letters, LeasedJobs(lease, over), error)
+            stuck = await self._make_dead_letters(
+                self._dead_letters, LeasedJobs(lease, over), error
+            )
         offsets = [offset for offset, _ in jobs]
         records, count = await self._replica.jobs.records(self._work.stream, offsets, BYTES_MAX)
         found = {record.offset for record in records}
@@ -150,16 +153,17 @@ class WorkerCall:
         try:
             self._context.answers.take(held_bytes)
         except Problem:
-            await self._say(lease, gone, [*found, *surplus], stuck)
+            await self._settle(lease, gone, [*found, *surplus], stuck)
             raise
         if gone or surplus or stuck:
-            await self._say(lease, gone, surplus, stuck)
+            await self._settle(lease, gone, surplus, stuck)
         return Handed(replace(taken, jobs=jobs), records, held_bytes)
 
     async def _keep_back(self, lease: int, offsets: list[int]) -> list[int]:
-        """See to records that are to be done later, and do not say when as `due_ms` reads it.
+        """Make dead letters of records whose `cute-not-before` is no valid time.
 
-        They become dead letters. Without a stream for these they wait: all of them are returned.
+        Returns the offsets that have to wait instead: all of them without a stream for dead
+        letters.
         """
         extra = {"stream": self._work.stream, "group": self._work.group, "offsets": offsets[:10]}
         logger.warning("jobs have no time in their header cute-not-before", extra=extra)
@@ -167,10 +171,12 @@ class WorkerCall:
             return offsets
         untried = self._dead_letters._replace(attempts=0)
         error = f"{NOT_BEFORE} is no time: ms since the epoch, or ISO 8601 with a zone"
-        return await self._bury(untried, LeasedJobs(lease, offsets), error)
+        return await self._make_dead_letters(untried, LeasedJobs(lease, offsets), error)
 
-    async def _say(self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]) -> None:
-        """What the worker does not get: trimmed records are done, the others are for others."""
+    async def _settle(
+        self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
+    ) -> None:
+        """Settle the jobs that the worker does not get: trimmed ones are done, others go back."""
         returned = [
             ReturnedJobs(lease, surplus, 0, is_tried=False),
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
@@ -179,14 +185,14 @@ class WorkerCall:
         work = replace(silent(self._work), take=0, done=done, returned=returned)
         await self._replica.jobs.work(work, wait_s=0.0, timeout_s=self._timeout_s)
 
-    async def _bury(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:
-        """Make dead letters of a worker's records; return those that become none for now.
+    async def _make_dead_letters(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:
+        """Make dead letters of a worker's records; return the offsets for which that failed.
 
-        Where the stream of dead letters refuses a record, it gets a notice instead.
+        If the stream of dead letters refuses a record, it gets a notice instead.
         """
         stream, stuck, bytes_max = self._work.stream, list[int](), BYTES_MAX
         refused: str | None = None
-        """Why the next record becomes a notice."""
+        """The refusal because of which the next record becomes a notice."""
         calls = self._replica.jobs
         while left := [
             offset
@@ -230,7 +236,7 @@ class WorkerCall:
         return dict(zip(MARKS, texts, strict=True))
 
     def _notice(self, record: StoredRecord, attempts: int, error: str, why: str) -> Record:
-        """Say that the record is a dead letter, and where it is. No tombstone: it has a value."""
+        """Return a notice that points to the record. Its value is empty, so it is no tombstone."""
         stream = self._replica.reads.find(self._work.stream)
         error = f"{error[: ERROR_CHARS_MAX // 2]} (the record is not in here: {why})"
         marks = self._marks(record, attempts, error) | {STREAM_ID: stream.identity}
@@ -243,9 +249,10 @@ class WorkerCall:
 async def send_again(
     context: Context, caller: Caller, stream: str, offset: int, timeout_s: float
 ) -> Receipt:
-    """Append the record of the dead letter at `offset` of `stream` to the stream that it came from,
-    on the leader. The letter stays; sent again twice it is appended once, for as long as that
-    stream remembers idempotency keys.
+    """Append the record of the dead letter at `offset` to its original stream, on the leader.
+
+    The dead letter stays. A repeat appends nothing, for as long as that stream remembers
+    idempotency keys.
 
     Raises Problem `not_found`, `forbidden`, `invalid_request` if it is no dead letter; and what
     reads and appends raise.
@@ -266,7 +273,7 @@ async def send_again(
 
 
 async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str) -> StoredRecord:
-    """Raises Problem `not_found`, and what reads raise."""
+    """Return the record at `offset`. Raises Problem `not_found`, and what reads raise."""
     read = await replica.reads.read(stream, offset, bytes_max=1, stream_id=stream_id)
     for batch in read.batches:
         for record in batch.records_at([offset]):
@@ -275,7 +282,7 @@ async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str)
 
 
 def _offset_told(notice: StoredRecord) -> int:
-    """Return where the record of a notice is. Raises Problem `invalid_request`."""
+    """Return the offset that a notice points to. Raises Problem `invalid_request`."""
     try:
         return int(notice.headers[MARKS[1]])
     except (KeyError, ValueError):
@@ -283,7 +290,7 @@ def _offset_told(notice: StoredRecord) -> int:
 
 
 def _marked(record: StoredRecord, marks: Mapping[str, str]) -> Record:
-    """Return the record with these marks of a dead letter alone."""
+    """Return the record with `marks` in place of any dead-letter and `cute-not-before` headers."""
     pairs = pairs_of(from_stored(record.headers))
     own = [
         pair for pair in pairs if pair[0] not in (*MARKS, STREAM_ID) and not is_not_before(pair[0])
@@ -304,7 +311,7 @@ async def _append_of(context: Context, stream: str, records: Sequence[Record]) -
 
 
 def _has_time(record: StoredRecord) -> bool:
-    """Is it clear since when the record may be done?"""
+    """Return whether the record's `cute-not-before` is absent or a valid time."""
     name = due_header(record.headers)
     try:
         return name is None or due_ms(record.headers[name]) >= 0

@@ -1,4 +1,4 @@
-"""What Kafka's clients append: a record batch, kept as it came.
+"""Appends from Kafka's clients: a record batch, stored as it came.
 
 batch = parse_kafka_batch(data)                     BadKafkaBatch, whose `code` is Kafka's
 append = kafka_append("orders", batch, config)
@@ -23,9 +23,10 @@ from ....storage.batches.record import decode_rows
 def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append:
     """Return the append of a batch to a stream with these settings.
 
-    A compacted stream takes no record without a key, so there each record is looked at, 2 µs each;
+    A compacted stream takes no record without a key, so there each record is decoded, 2 µs each;
     elsewhere none is. `max.message.bytes` is the size of the batch, as with Kafka. Its producer's
-    sequence is checked when it is appended, but for a batch of a transaction: who holds that does.
+    sequence is checked when it is appended, except in a transaction, where `Transactions.hold`
+    checks it.
     """
     # What clients write for a base offset means nothing.
     body, keyless = b"".join((bytes(8), memoryview(batch.data)[8:])), 0
