@@ -11,9 +11,7 @@ from .exchange import Said
 from .job import Job
 
 TOGETHER = 100
-"""So many suspects are begun at once, if none of them is at its last try: a worker that is killed
-may leave thousands, and the cluster hears of each.
-"""
+"""Suspects that one request calls begun, where no number of attempts makes a dead letter."""
 
 
 class Suspects:
@@ -84,8 +82,11 @@ class Suspects:
 
     def _next(self) -> list[Job]:
         """Return a last try, or some that are none."""
+        # A crash counts as an attempt at all of them: more than loops wait for would be to blame
+        # without having run.
+        count = TOGETHER if self._attempts is None else self._wanted()
         jobs = [self.waiting.popleft()]
-        while self.waiting and len(jobs) < TOGETHER:
+        while self.waiting and len(jobs) < count:
             if self._is_last_try(jobs[0]) or self._is_last_try(self.waiting[0]):
                 break
             jobs.append(self.waiting.popleft())

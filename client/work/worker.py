@@ -18,7 +18,7 @@ from ..transport.retry import Backoff
 from ..uptime import uptime_s
 from .exchange import Exchange, Said, Taken
 from .job import Job
-from .suspects import TOGETHER, Suspects
+from .suspects import Suspects
 
 _log = logging.getLogger(__name__)
 
@@ -214,9 +214,7 @@ class Worker:
         """Wait until a job is ready; return False once nobody wants one any more."""
         if self._may_be_more:
             self._may_be_more = False
-            # After a crash these are tried one by one where there are few attempts.
-            is_patient = self._attempts is None or self._attempts > 2
-            self._ahead = min(2 * self._ahead, AHEAD_MAX if is_patient else TOGETHER)
+            self._ahead = min(2 * self._ahead, AHEAD_MAX)
         running = self._running
         assert running is not None
         self._fetching += 1

@@ -71,6 +71,8 @@ class Process:
         self.knows_ahead: bool | None = None
         self.begun: set[int] = set()
         """Not ended."""
+        self.attempts: dict[int, int] = {}
+        """By offset, of all jobs that it began."""
         self.crashed = asyncio.Event()
         self.worker = Worker(
             cast("Any", None), cast("Exchange", self), "g", "s", TTL_MS / 1000, cluster.attempts
@@ -119,6 +121,7 @@ class Process:
             async with job:
                 offset = job.record.offset or 0
                 self.begun.add(offset)
+                self.attempts[offset] = job.attempt
                 if offset in self.guilty:
                     self.crashed.set()
                 for _ in range(self.cluster.rng.choice((0, 0, 1, 10))):
@@ -146,3 +149,21 @@ async def test_who_crashes_its_worker_is_a_dead_letter_and_nobody_else(
                 cluster.feed.now += TTL_MS
         assert cluster.dead == guilty, f"seed {seed}"
         assert max(crashes.values()) <= attempts + 1, f"seed {seed}"
+
+
+@pytest.mark.parametrize("attempts", [3, 5])
+async def test_jobs_behind_one_that_crashes_keep_all_their_attempts(
+    attempts: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else the next `kill -9` makes a dead letter of whichever of them is under way."""
+    monkeypatch.setattr(worker_module, "GATHER_S", 0.001)
+    for seed in range(10):
+        cluster, guilty = Cluster(Random(seed), attempts), 8 + seed
+        first_attempts: dict[int, int] = {}
+        async with asyncio.timeout(60):
+            while not cluster.is_over():
+                process = Process(cluster, 1, {guilty} - cluster.dead)
+                await process.run()
+                first_attempts = process.attempts | first_attempts
+                cluster.feed.now += TTL_MS
+        assert first_attempts == dict.fromkeys(range(JOBS), 1), f"seed {seed}"
