@@ -164,11 +164,10 @@ def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int
 
 def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
     """Return whether the estimate fell short, so that wanted records lie behind the result."""
-    if not result.batches:
+    batches = result.batches
+    if not batches or batches[-1].next_offset >= min(result.high_watermark, end_offset(query)):
         return False
-    count = sum(batch.count for batch in result.batches) - (start - result.batches[0].base_offset)
-    end = min(result.high_watermark, end_offset(query))
-    return count < query.limit and result.batches[-1].next_offset < end
+    return sum([batch.count for batch in batches]) - (start - batches[0].base_offset) < query.limit
 
 
 def hold(context: Context, page: Page, size: int) -> None:
