@@ -71,6 +71,9 @@ class Consumer:
         self._pages = self._follow(lease)
         keeping = asyncio.create_task(self._held.keep(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_behind(keeping))]
+        for task in self._upkeep:
+            # The loop raises their failures; with a closed client nobody may come to it any more.
+            task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         return self
 
     async def __aexit__(
