@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -43,7 +44,8 @@ async def test_who_is_missing_is_said_and_can_be_called_lost(waiting: ProcessClu
     _, info, _ = await http("GET", f"{waiting.url('n1')}/v1/cluster")
     assert info["waits_for"] == {"n3": "cannot be reached"}
     book = Runbook("first-start", waiting)
-    assert "n1 waits for n3" in await book.do()
+    await unready(waiting, "n2", "n3")  # whichever of the two answers first is shown
+    assert re.search("n[12] waits for n3", await book.do())
 
     refused = await cute("cluster", "found", "--without", "n2", "--server", waiting.url("n1"))
     assert (refused.code, "n2 can be reached" in refused.stderr) == (1, True)

@@ -58,14 +58,12 @@ async def test_commands_read_all_of_them(clicks) -> None:
     await tail.communicate()
 
 
-async def test_deletion_asks_about_all_of_them(
-    clicks, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+async def test_deletion_asks_about_all_of_them(clicks, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = io.StringIO("n\n")
     answers.isatty = lambda: True  # type: ignore[method-assign]
     monkeypatch.setattr("sys.stdin", answers)
-    await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
-    assert "Delete clicks with 3 partitions and 6 records for ever?" in capsys.readouterr().err
+    asked = await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
+    assert "Delete clicks with 3 partitions and 6 records for ever?" in asked.stderr
     assert (await clicks.read("clicks"))["high_watermark"] == 2
 
 
