@@ -10,7 +10,7 @@ resources:
 images:
   - name: cute-logger
     newTag: latest
-# Made by the two commands of deploy/README.md, in this folder; never committed.
+# Made by the two commands of deploy/containers.md, in this folder; never committed.
 secretGenerator:
   - name: cute-secrets
     files:

@@ -1,5 +1,6 @@
-"""The commands of the first section of `deploy/README.md`, typed as they stand there at a desk from
-which three machines can be reached. Addresses are others, and what `pip` installs is there already.
+"""The commands of the deployment guide, typed as printed at a desk that reaches three machines.
+
+The addresses differ from the guide's, and what `pip` would install is there already.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from support.replicas import until
 
 START_S = 180
 """A busy machine boots slowly, and here it boots three."""
-GUIDE = (ROOT / "deploy/README.md").read_text().split("\n## ")[1]
+PAGES = ("README.md", "nightly-backup.md", "monitoring.md")
+GUIDE = "\n".join((ROOT / "deploy" / page).read_text() for page in PAGES)
 PROGRAMS = {
     "ssh": """
 [ "$1" = -n ] && shift && exec < /dev/null
@@ -32,7 +34,7 @@ exec nsenter --target "$(cat "$DESK/$host")" --all bash -c "cd; $*"
     "git": f"exec tar c -C {ROOT} deploy",
     "cute": f'exec {" ".join(CUTE)} "$@"',
 }
-"""What the desk has in the place of these."""
+"""Stand-ins for the programs that the guide calls, by name."""
 
 Shell: TypeAlias = Callable[..., str]
 

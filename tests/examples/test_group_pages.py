@@ -20,7 +20,7 @@ MADE = {
     "billing": ("invoices", [b"for a pear", b"for two apples"]),
     "painters": ("pictures", [b"of a pear", b"of two apples"]),
 }
-"""What groups append, sorted."""
+"""The stream that a group appends to, and its sorted values, by group."""
 DEADLINE_S = 60
 
 
@@ -31,8 +31,9 @@ def test_a_program_does_all_there_is(cute_cluster: CuteCluster, program: str) ->
     ((stream, group),) = re.findall(r'\("(\w+)", group="(\w+)"', program)
     made_in, made = MADE.get(group, ("jobs.dead", []))
     log = cute_cluster.client()
-    for name in {stream, made_in, "jobs.dead"}:
-        log.create_stream(name)
+    log.create_stream(stream)
+    if not made:
+        log.create_stream(made_in)
     log.produce(stream, ["two apples", "a pear"])
     script = program.replace("localhost:8101", cute_cluster.urls[0])
     with subprocess.Popen([sys.executable, "-P", "-c", script]) as running:

@@ -7,7 +7,10 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import date, timedelta
 from pathlib import Path
 
 import pytest
@@ -16,19 +19,16 @@ from cute_logger.testing import CuteCluster
 
 ROOT = Path(__file__).parents[2]
 TIMEOUT_S = 120
-
-
-@pytest.fixture(scope="module")
-def new_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[CuteCluster]:
-    """One of these tests alone: a page shows the first lease of a cluster."""
-    with CuteCluster(tmp_path_factory.mktemp("cute")) as cluster:
-        yield cluster
+LEASE = re.compile(r'(?<="lease":) ?(\d+)')
 
 
 @pytest.fixture
-def cluster(new_cluster: CuteCluster) -> CuteCluster:
-    new_cluster.clear()
-    return new_cluster
+def cluster(
+    cute_cluster: CuteCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> CuteCluster:
+    """An empty cluster, and an empty working directory for the files that commands write."""
+    monkeypatch.chdir(tmp_path)
+    return cute_cluster
 
 
 def commands(page: str) -> Iterator[tuple[str, str]]:
@@ -45,17 +45,21 @@ def programs(page: str) -> list[str]:
     )
 
 
-def run(cluster: CuteCluster, command: list[str]) -> str:
-    """Return what it prints; the page's nodes are this cluster's."""
+def localized(cluster: CuteCluster, text: str) -> str:
+    """Replace the pages' addresses with those of this cluster."""
     for number, url in enumerate(cluster.urls, 8101):
-        place = url.removeprefix("http://")
-        command = [re.sub(rf"(localhost|127\.0\.0\.1):{number}", place, each) for each in command]
+        text = re.sub(rf"(localhost|127\.0\.0\.1):{number}", url.removeprefix("http://"), text)
+    return text
+
+
+def run(cluster: CuteCluster, command: list[str]) -> str:
+    """Run a command against this cluster, and return its output."""
     variables = {
         "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
         "CUTE_SERVER": ",".join(cluster.urls),
     }
     return subprocess.run(
-        command,
+        [localized(cluster, each) for each in command],
         check=True,
         env=os.environ | variables,
         stdout=subprocess.PIPE,
@@ -68,27 +72,80 @@ def python(cluster: CuteCluster, program: str) -> str:
     return run(cluster, [sys.executable, "-P", "-c", program])
 
 
+@contextmanager
+def started(cluster: CuteCluster, program: str, output: Path) -> Iterator[None]:
+    """Run an endless program until the block is left, appending what it prints to `output`."""
+    command = [sys.executable, "-P", "-u", "-c", localized(cluster, program)]
+    with output.open("a") as file, subprocess.Popen(command, stdout=file) as process:
+        try:
+            yield
+            assert process.poll() is None
+        finally:
+            process.kill()
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline = time.monotonic() + TIMEOUT_S
+    while not condition():
+        assert time.monotonic() < deadline
+        time.sleep(0.05)
+
+
+def wait_for_offset(cluster: CuteCluster, group: str, stream: str, offset: int) -> None:
+    """Wait until a program has created the stream, and its group has reached the offset."""
+    log = cluster.client()
+    until(lambda: stream in [each.name for each in log.streams()])
+    until(lambda: (log.committed_offset(group, stream) or 0) >= offset)
+
+
+def type_session(cluster: CuteCluster, page: str) -> None:
+    """Run a page's commands, and compare their output with the JSON that the page shows.
+
+    A cluster numbers its leases consecutively, so the page's number stands for the one granted.
+    """
+    granted: dict[str, str] = {}
+
+    def renumbered(text: str) -> str:
+        return LEASE.sub(lambda number: granted.get(number[1], number[1]), text)
+
+    for command, answer in commands(page):
+        printed = "".join(run(cluster, ["sh", "-c", renumbered(command)]).split())
+        granted |= zip(LEASE.findall(answer), LEASE.findall(printed), strict=False)
+        assert not answer or re.fullmatch(shape(renumbered(answer)), printed), (command, printed)
+
+
 def shape(answer: str) -> str:
     """Return a pattern: `…` is anything, a long number any number, and spaces do not count."""
     pattern = re.escape("".join(answer.split())).replace("…", ".*")
     return re.sub(r"\d{5,}", r"\\d+", pattern)
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/http.md", "docs/indexes.md"])
-def test_a_session_with_curl_is_answered_as_shown(cluster: CuteCluster, page: str) -> None:
-    for command, answer in commands(page):
-        printed = "".join(run(cluster, ["sh", "-c", command]).split())
-        assert re.fullmatch(shape(answer), printed), (command, printed)
+@pytest.mark.parametrize(
+    "page", ["README.md", "docs/http.md", "docs/indexes.md", "docs/retention.md", "docs/workers.md"]
+)
+def test_a_session_is_answered_as_shown(cluster: CuteCluster, page: str) -> None:
+    type_session(cluster, page)
+
+
+def test_every_program_creates_the_streams_that_it_uses() -> None:
+    """Kafka clients are left out: a topic is created on first use."""
+    calls = "produce|producer|consume|work|tail|tail_pages|read_iter|read_pages|partition|TxAppend"
+    pages = ["README.md", *(f"docs/{page.name}" for page in (ROOT / "docs").glob("*.md"))]
+    for page in pages:
+        for program in programs(page):
+            used = re.findall(rf'(?:(?<!producer\.)\b(?:{calls})\(|dead_letters=)"(.+?)"', program)
+            created = re.findall(r'create_stream\("(.+?)"', program)
+            assert {*used} <= {*created}, (page, program)
 
 
 def test_the_shell_takes_every_command(cluster: CuteCluster) -> None:
     for command, _ in commands("docs/shell.md"):
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
     assert cluster.client().stream("orders").high_watermark == 2001
+    assert cluster.client().stream("copy").high_watermark == 2001
 
 
 def test_the_programs_about_python_print_what_they_say(cluster: CuteCluster) -> None:
-    cluster.client().create_stream("stock")
     assert [python(cluster, each) for each in programs("docs/python.md")] == [
         "0 b'c7' b'two apples'\n",
         "1 10000\n",
@@ -97,14 +154,57 @@ def test_the_programs_about_python_print_what_they_say(cluster: CuteCluster) -> 
     ]
 
 
-def test_the_readmes_program_reads_what_it_wrote(cluster: CuteCluster) -> None:
-    cluster.client().create_stream("orders")
+def test_the_readmes_program_reads_what_it_wrote_and_resumes(cluster: CuteCluster) -> None:
     (program,) = programs("README.md")
-    assert python(cluster, program) == "0 b'c7' b'a pear'\n"
+    output = Path("output")
+    for offset in (1, 2):
+        with started(cluster, program, output):
+            wait_for_offset(cluster, "billing", "orders", offset)
+    assert output.read_text() == "0 b'c7' b'a pear'\n1 b'c7' b'a pear'\n"
+
+
+def test_a_job_that_fails_becomes_a_dead_letter_and_is_resent(cluster: CuteCluster) -> None:
+    (program,) = programs("docs/dead-letters.md")
+    output = Path("output")
+    with started(cluster, program, output):
+        wait_for_offset(cluster, "senders", "mails", 2)
+    assert output.read_text() == "a mail to ann@example.org\n"
+    type_session(cluster, "docs/dead-letters.md")
+    log = cluster.client()
+    assert log.resend("mails.dead", 0).duplicate
+    assert [each.value for each in log.read("mails")] == [b"ann@example.org", b"bob", b"bob"]
+
+
+def test_cron_on_two_machines_queues_one_job(cluster: CuteCluster) -> None:
+    create, produce = (each for each, _ in commands("docs/nightly-jobs.md"))
+    today = produce.replace("$(date +%F)", "2027-01-01")  # midnight may pass between the two
+    run(cluster, ["sh", "-e", "-c", create + today + today])
+    jobs = cluster.client().read("reports", consistency="linearizable")
+    assert [each.value for each in jobs] == [b"sales 2027-01-01"]
+
+
+def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteCluster) -> None:
+    program, _ = programs("docs/nightly-jobs.md")
+    output, log = Path("output"), cluster.client()
+    with started(cluster, program, output), started(cluster, program, output):
+        wait_for_offset(cluster, "reporters", "nightly", 1)
+        until(lambda: [job.state for job in log.jobs("nightly", "reporters")] == ["delayed"])
+    jobs = log.read("nightly", consistency="linearizable")
+    days = [date.fromisoformat(each.value.decode()) for each in jobs]
+    assert days == [days[0] + timedelta(days=number) for number in range(len(days))]
+    assert output.read_text() == "".join(f"the report for {day}\n" for day in days[:-1])
+
+
+def test_a_nightly_batch_takes_what_is_new_and_exits(cluster: CuteCluster) -> None:
+    _, program = programs("docs/nightly-jobs.md")
+    assert python(cluster, program) == ""
+    for order in ("two apples", "a pear"):
+        cluster.client().produce("orders", order)
+        assert python(cluster, program) == f"booked {order}\n"
 
 
 def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
-    *before, errors, of_shop, newest, _tail = [each for each, _ in commands("docs/logs.md")]
+    *before, errors, of_shop, of_alice, newest, _tail = [c for c, _ in commands("docs/logs.md")]
     for command in before:
         run(cluster, ["sh", "-c", command])
     (program,) = programs("docs/logs.md")
@@ -115,3 +215,4 @@ def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
     warning = {"service": "shop", "message": "no apples left", "customer": "alice"}
     assert [json.loads(entries[0]), entries[1]] == [warning, error]
     assert run(cluster, ["sh", "-c", of_shop]).splitlines() == entries[::-1]
+    assert run(cluster, ["sh", "-c", of_alice]).splitlines() == entries[:1]

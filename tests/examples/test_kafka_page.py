@@ -1,4 +1,4 @@
-"""The page about Kafka's clients: its programs run as they are printed, its table is the code's."""
+"""The Kafka pages: the guide's programs run as printed, and the reference lists every request."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
 from trials.kafka.clients import NODE_MODULES, available
 
-PAGE = (Path(__file__).parents[2] / "docs" / "kafka.md").read_text()
+DOCS = Path(__file__).parents[2] / "docs"
+PAGE = (DOCS / "kafka.md").read_text()
 PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 DEADLINE_S = 60
 
@@ -54,7 +55,8 @@ def test_its_javascript_runs(cute_cluster: CuteCluster) -> None:
     assert done.stdout == "0\n", done.stderr
 
 
-def test_its_table_has_every_request() -> None:
-    rows = re.findall(r"^\| (\d+) \| (\w+) \| (\d+)(?:–(\d+))? \|$", PAGE, re.MULTILINE)
+def test_the_reference_has_every_request() -> None:
+    table = (DOCS / "reference" / "kafka.md").read_text()
+    rows = re.findall(r"^\| (\d+) \| (\w+) \| (\d+)(?:–(\d+))? \|$", table, re.MULTILINE)
     told = [(int(key), name, int(first), int(last or first)) for key, name, first, last in rows]
     assert told == [(each.key, each.name, each.oldest, each.newest) for each in MESSAGES.values()]

@@ -156,7 +156,7 @@ def is_moved_back(log: Client) -> bool:
 
 
 def test_browsers_get_changes_from_fastapi(log: Client, page: Programs) -> None:
-    (program,) = RECIPES["Changes for browsers, with FastAPI"]
+    (program,) = RECIPES["Live updates for browsers, with FastAPI"]
     (port,) = free_ports(1)
     script = program.replace("localhost:8101", page.url)
     (page.folder / "shop.py").write_text(script)
@@ -166,7 +166,7 @@ def test_browsers_get_changes_from_fastapi(log: Client, page: Programs) -> None:
 
 
 def test_browsers_get_changes_from_aiohttp(log: Client, page: Programs) -> None:
-    (program,) = RECIPES["Changes for browsers, with aiohttp"]
+    (program,) = RECIPES["Live updates for browsers, with aiohttp"]
     (port,) = free_ports(1)
     with page.started(program.replace("8080", str(port))) as server:
         check_events(log, port, server)
@@ -207,8 +207,8 @@ def parsed(answer: http.client.HTTPResponse) -> Iterator[tuple[int, str]]:
             data = []
 
 
-def test_a_trace_goes_on_in_who_reads(log: Client, page: Programs) -> None:
-    (program,) = RECIPES["A trace that goes on in who reads"]
+def test_a_trace_continues_in_the_consumer(log: Client, page: Programs) -> None:
+    (program,) = RECIPES["Continue a trace in the consumer"]
     variables = {"OTEL_PYTHON_TRACER_PROVIDER": "sdk_tracer_provider"}
     with page.started(program, variables) as process:
         assert process.stdout is not None
@@ -218,8 +218,8 @@ def test_a_trace_goes_on_in_who_reads(log: Client, page: Programs) -> None:
     assert printed == f"a mail about b'two apples', in trace {trace}\n"
 
 
-def test_who_did_what_can_be_looked_up(log: Client, page: Programs) -> None:
-    (program,) = RECIPES["Who did what"]
+def test_an_audit_trail_can_be_searched(log: Client, page: Programs) -> None:
+    (program,) = RECIPES["An audit trail"]
     printed = page.run(program).split(maxsplit=1)
     assert json.loads(printed[1]) == {"does": "refund", "order": 17, "cents": 1250}
     with pytest.raises(Forbidden):
