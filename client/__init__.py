@@ -6,11 +6,11 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from .public import *  # noqa: F403  # all that it names, and nothing else
+    from .public import *  # noqa: F403  # the names in its `__all__`
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the clients once one of them is wanted: commands import parts of one."""
+        """Import the public names at first use: commands that need a part start faster."""
         return getattr(import_module("cute_logger.client.public"), name)
 
     def __dir__() -> list[str]:

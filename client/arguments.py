@@ -1,4 +1,4 @@
-"""Checks of what callers pass in: TypeError or ValueError that names the argument, or the value."""
+"""Argument checks. Each returns the value, or raises TypeError or ValueError that names it."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def checked_member(member: object) -> str:
 
 
 def checked_key(key: object, name: str = "idempotency_key") -> str:
-    """Return `key` if it can travel in a header."""
+    """Return `key` if it is valid in an HTTP header."""
     if not isinstance(key, str):
         raise TypeError(f"{name}: a str is wanted, not {type(key).__name__}")
     if not IDEMPOTENCY_KEY.fullmatch(key):
@@ -74,7 +74,7 @@ def checked_timeout(seconds: object) -> float:
 
 
 def checked_token(token: object) -> str | None:
-    """Return `token`, or else that in CUTE_TOKEN. What is wrong with one is said without it."""
+    """Return `token`, by default the variable CUTE_TOKEN. Error messages never show the token."""
     if token is None:
         token = os.environ.get("CUTE_TOKEN") or None
     if token is None:
@@ -113,7 +113,7 @@ def checked_compression(compression: object) -> str | None:
 
 
 def checked_items(name: str, value: object, kind: type[T]) -> list[T]:
-    """Return the items of `value`; one alone stands for itself."""
+    """Return the items of `value` as a list; a single `kind` becomes a list of one."""
     items = [value] if isinstance(value, kind) else value
     if isinstance(items, Iterable) and not isinstance(items, str | bytes):
         items = [*items]

@@ -52,22 +52,21 @@ from .work.exchange import Exchange
 from .work.worker import Worker
 
 CLOSING_S = 10.0
-"""How long a client that is closed, or a script that ends, goes on sending."""
+"""Longest time that a closing client, or an ending script, keeps sending buffered records."""
 POLL_MS = 5000
-"""How long a node may hold a tail's request back: as long as a frozen one may go unnoticed."""
+"""Duration of a tail's long poll, and so the longest time that a frozen node goes unnoticed."""
 
 
 class AsyncClient(
     ReadCalls, StreamCalls, GroupCalls, JobCalls, IndexCalls, ClusterCalls, TokenCalls
 ):
-    """One session with a cluster, used on one event loop.
+    """A session with a cluster, for use on one event loop.
 
-    Reads see what this client wrote or has read before, whichever node answers them. If the nodes
-    belong to another cluster one day, it goes on with that, and logs a warning. Every call
-    is retried at all known nodes until `timeout` (seconds) has passed; a call's own `timeout=`
-    takes its place. Whatever is raised derives from Refused (certainly not written) or
-    OutcomeUnknown (maybe written); arguments of the wrong type raise TypeError or ValueError
-    before anything is sent.
+    Reads see everything that this client has written or read, whichever node answers them. If the
+    nodes turn out to belong to another cluster, the client logs a warning and continues with it.
+    Every call is retried at all known nodes for `timeout` seconds; a call's own `timeout=`
+    overrides that. Every error derives from Refused (certainly not written) or OutcomeUnknown
+    (maybe written); wrong arguments raise TypeError or ValueError before anything is sent.
     """
 
     def __init__(
@@ -78,32 +77,32 @@ class AsyncClient(
         ca: str | PathLike[str] | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        """`urls` are base URLs of nodes, or HOST:PORT, also with commas between as CUTE_SERVER has
-        them; one that can be reached is enough. `token` says who asks, by default that in the
-        variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that speak TLS, if the system
-        does not trust it; HOST:PORT means https then.
+        """`urls` are base URLs or HOST:PORT of nodes, as a list or comma-separated like
+        CUTE_SERVER; one reachable node is enough. `token` is the access token, by default the
+        variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that speak TLS, needed if the
+        system does not trust it; with `ca`, HOST:PORT means https.
         """
         super().__init__(urls, token=token, ca=ca, timeout=timeout)
         self._pool = ProducerPool(self._register)
         self._producers: set[BatchingProducer] = set()
 
     async def close(self) -> None:
-        """End all calls that wait, with ClientUnusable, or OutcomeUnknown if they may have been
-        carried out.
+        """Close the client. Waiting calls raise ClientUnusable, or OutcomeUnknown if they may have
+        been carried out.
 
-        What open producers still hold is sent before, for 10 s at most; what fails is logged.
+        Open producers first send their buffered records, for 10 s at most; failures are logged.
         """
         self._caller.lifetime.check_loop()
         await self._end_producers()
         await super().close()
 
     async def _end_producers(self) -> None:
-        """Close all producers, within 10 s; log what of their records is not known to be in."""
+        """Close all producers within 10 s, and log how many records are not known to be written."""
         await asyncio.gather(*(producer.end(CLOSING_S) for producer in self._producers))
 
     @property
     def session_token(self) -> int:
-        """The largest Raft index seen: `after=` for another session that shall see as much."""
+        """The largest Raft index seen; pass it as `after=` so that another client sees as much."""
         return self._caller.session.index
 
     # --- appends
@@ -124,11 +123,11 @@ class AsyncClient(
     ) -> Receipt:
         """Append one record, or a list as one atomic batch, exactly once.
 
-        On return it is on disk on a majority. `if_offset` appends only if the stream's next
-        offset is this one, `only_if` if a key is Unchanged or an index finds NoMatch, a list of
-        them if all hold: else ConditionFailed with `actual`. An `idempotency_key` makes repeats by
-        other processes safe, too: they get the first receipt. `compression` (`zstd` or `lz4`) packs
-        the batch before it is sent, if that makes it smaller.
+        On return the batch is on the disks of a majority. `if_offset` appends only if that is the
+        stream's next offset; `only_if` only if an `Unchanged` or `NoMatch` condition holds, or all
+        of a list. An `idempotency_key` makes repeats by other processes safe too: they get the
+        first receipt. `compression` (`zstd` or `lz4`) compresses the batch before it is sent, if
+        that makes it smaller. Raises ConditionFailed, with `actual`, if a condition does not hold.
         """
         name = checked_stream(stream)
         records = records_of(value, key=key, headers=headers, timestamp=timestamp)
@@ -178,6 +177,7 @@ class AsyncClient(
             framed=FramedAppend(stream, conditions.if_offset, conditions.packed, key),
         )
         if len(conditions.packed or "") > wire.ADDRESS_BYTES_MAX // 2:
+            # Conditions too long for a URL go in the body, which then cannot be a packed batch.
             packed = append_of(body, conditions.shape)
             call = replace(call, query={}, body=packed, content_type=wire.MSGPACK, framed=None)
         try:
@@ -229,13 +229,13 @@ class AsyncClient(
     async def idempotency_receipt(
         self, stream: str, idempotency_key: str, *, timeout: float | None = None
     ) -> Receipt:
-        """Return the receipt of the append that used the key; UnknownIdempotencyKey if none did."""
+        """Return the receipt of the append that used the key. Raises UnknownIdempotencyKey."""
         path = wire.path_of(
             "v1", "streams", checked_stream(stream), "idempotency", checked_key(idempotency_key)
         )
         return await self._caller.call(Call("GET", path), self._attempts(timeout), receipt_from)
 
-    # --- following
+    # --- subscribing
 
     def tail_pages(
         self,
@@ -246,7 +246,7 @@ class AsyncClient(
         on_gap: OnGap = "raise",
         stream_id: str | None = None,
     ) -> AsyncGenerator[Page, None]:
-        """Yield what `tail` yields, as it arrives: pages with at least one record each."""
+        """Yield the records of `tail` as pages, as they arrive; no page is empty."""
         if isinstance(start, datetime) or (isinstance(start, str) and not start.isdigit()):
             moment_ms("start", start, parse_place)
             return self._tail_since(stream, start, key=key, on_gap=on_gap, stream_id=stream_id)
@@ -274,25 +274,27 @@ class AsyncClient(
 
     @takes_as(tail_pages)
     def tail(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
-        """Yield records from `start` on, for ever; goes on at other nodes when one fails.
+        """Yield records from `start` on, without end; continue at another node when one fails.
 
-        `start` None is the oldest kept record, a negative one counts from the end, and a datetime
-        or a str is a time, as `read_page` takes it; `key` leaves the records of one key. Raises
-        Gap when records were removed before they were reached, unless `on_gap` is "skip";
-        UnknownStream when the stream is deleted, also if another one has its name then
-        (`replaced_by`), or if `stream_id` says from the beginning which is meant; SessionLost when
-        the cluster is another one, or was set back.
+        `start` is an offset (negative: counted from the end), None for the oldest kept record, or a
+        datetime or str for a time, as in `read_page`. `key` yields only the records of that key.
+        `stream_id` names the stream that is meant from the start.
+
+        Raises Gap if records were removed before they were read, unless `on_gap` is "skip";
+        UnknownStream if the stream is deleted or is not `stream_id`, also if another stream has
+        taken its name (`replaced_by`); SessionLost if the cluster was replaced or restored to an
+        earlier state.
         """
         return each_record(self.tail_pages(*args, **options))
 
     def consume(
         self, stream: str, *, group: str, member: str | None = None, on_gap: OnGap = "raise"
     ) -> Consumer:
-        """Return the records of `stream` from where `group` is, for a `with` block; see `Consumer`.
+        """Return a consumer of `stream` that starts at `group`'s committed offset; see `Consumer`.
 
-        A `member` is one process: a newcomer of the same name takes the older one's place at once.
-        Without a name it waits until the other one ends, as does one of another name. `on_gap` is
-        that of `tail`.
+        Use it in a `with` block. `member` names one process: a new consumer of the same name
+        replaces the older one at once. A consumer without a name, or with another name, waits until
+        the active one ends. `on_gap` is as in `tail`.
         """
         name = checked_stream(stream)
 
@@ -312,12 +314,11 @@ class AsyncClient(
         dead_letters: str | None = None,
         ttl: float = 30.0,
     ) -> Worker:
-        """Return the records of `stream` that no other worker of `group` has, for a `with` block;
-        see `Worker`.
+        """Return a worker that shares `stream` with the other workers of `group`; see `Worker`.
 
-        After so many `attempts` a record goes into the stream `dead_letters`, with what went wrong
-        in its headers; without them it is tried for ever. If this worker is silent for `ttl`
-        seconds, others get its records.
+        Use it in a `with` block. After `attempts` failed attempts a record goes to the stream
+        `dead_letters`, with the error in its headers; without these two it is retried for ever. If
+        this worker is silent for `ttl` seconds, other workers get its records.
         """
         options: dict[str, object] = {
             "member": f"{gethostname()} {getpid()}",

@@ -1,11 +1,11 @@
-"""Everything the client raises, but for `TypeError` and `ValueError` on wrong arguments.
+"""The client's exceptions; wrong arguments raise `TypeError` or `ValueError` instead.
 
     CuteError
     ├── Refused                    certainly not written, now or later
     │   ├── InvalidRequest         400: which field, what came, what is wanted
     │   ├── Unauthenticated        401
     │   ├── Forbidden              403
-    │   ├── UnknownStream          404, or 410: another one has its name now: `replaced_by`
+    │   ├── UnknownStream          404, or 410 if another stream took its name: `replaced_by`
     │   ├── UnknownKey             404
     │   ├── UnknownIndex           404
     │   ├── UnknownGroup           404
@@ -17,8 +17,8 @@
     │   ├── ProducerExpired        409
     │   ├── LeaseLost              409
     │   ├── MembershipConflict     409
-    │   ├── LimitReached           409: there is as much of something as there may be: `limit`
-    │   ├── SessionLost            410: the cluster is another one, or was set back: `cluster_id`
+    │   ├── LimitReached           409: a limit of the cluster, named by `facts["limit"]`
+    │   ├── SessionLost            410: the cluster was replaced or restored: `cluster_id`
     │   ├── OffsetTrimmed          410: `log_start_offset`, `high_watermark`
     │   │   └── Gap                raised by a tail: records between `start` and `end` are gone
     │   ├── ConditionFailed        412: `actual`
@@ -36,9 +36,9 @@
     │   ├── ClusterUnreachable     no node could be reached, so nothing was sent
     │   └── ClientUnusable         closed, or made on another event loop; also a RuntimeError
     └── OutcomeUnknown             maybe written: nobody answered in time
-        └── MixedOutcome           of one `send_many`: some are in and some are not, see `parts`
+        └── MixedOutcome           one `send_many` was written in part: `parts`
 
-`code` is the stable code of the HTTP API, `facts` holds the further members of the answer.
+`code` is the stable code of the HTTP API, `facts` holds the other fields of the problem.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ from collections.abc import Callable, Mapping, Sequence
 
 
 class CuteError(Exception):
-    """Base of everything the client raises; may be pickled, as processes do that share work."""
+    """Base of the client's exceptions. They can be pickled, and so passed between processes."""
 
     code: str = "error"
     retryable: bool = False
-    """The same request may succeed later, without a change."""
+    """True if the same request may succeed later."""
 
     def __init__(
         self,
@@ -71,10 +71,10 @@ class CuteError(Exception):
         self.request_id = request_id
         self.retryable = type(self).retryable if retryable is None else retryable
         self.retry_after_s = retry_after_s
-        """Seconds the node asked to be left alone; None if it did not ask."""
+        """The node's Retry-After, in seconds; None if it sent none."""
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...], dict[str, object]]:
-        # Without `__init__`, which takes something else in each class than the text in `args`.
+        # Bypass `__init__`: in subclasses it takes other arguments than the text in `args`.
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
     def _number(self, name: str) -> int:
@@ -84,16 +84,16 @@ class CuteError(Exception):
 
 
 class OutcomeUnknown(CuteError):
-    """Maybe written: only the same idempotency key or a look at the stream can tell."""
+    """Maybe written: to find out, repeat with the same idempotency key, or read the stream."""
 
     code = "outcome_unknown"
     retryable = True
 
 
 class MixedOutcome(OutcomeUnknown):
-    """The values of one `send_many` travelled in several batches that fared differently.
+    """The values of one `send_many` went in several batches that had different outcomes.
 
-    To send all again would write some of them twice.
+    Sending all of them again would write some twice.
     """
 
     retryable = False
@@ -105,7 +105,7 @@ class MixedOutcome(OutcomeUnknown):
         then = f", then: {failure}" if failure else ""
         super().__init__(f"{certain} of {total} records are certainly in{then}")
         self.parts = list(parts)
-        """How many values, and their offsets or what went wrong, in the order of the values."""
+        """Each batch's number of values, with their offsets or its error; in the values' order."""
 
 
 class Refused(CuteError):
@@ -127,13 +127,13 @@ class Forbidden(Refused):
 
 
 class UnknownStream(Refused):
-    """There is no stream of this name, or not the one that was meant."""
+    """The stream does not exist, or has another id than the one asked for."""
 
     code = "unknown_stream"
 
     @property
     def replaced_by(self) -> str | None:
-        """The id of the stream that was made under the name since; None if there is none."""
+        """Id of the stream that has taken the name; None if there is none."""
         found = self.facts.get("id")
         return found if isinstance(found, str) else None
 
@@ -155,18 +155,18 @@ class UnknownIdempotencyKey(Refused):
 
     @property
     def window_start(self) -> int:
-        """Keys used before this time, ms since the epoch, are forgotten."""
+        """Time before which used keys are forgotten, ms since the epoch."""
         return self._number("window_start")
 
 
 class StreamExists(Refused):
-    """The stream is there with other settings than were asked for, and never had these."""
+    """The stream exists with other settings than were asked for, and was not created with these."""
 
     code = "stream_exists"
 
     @property
     def differs(self) -> dict[str, tuple[object, object]]:
-        """The settings that differ, each with what the stream has and what was asked for."""
+        """The differing settings, each with the stream's value and the value asked for."""
         told = self.facts.get("differs")
         pairs = told.items() if isinstance(told, dict) else ()
         return {name: (each.get("there"), each.get("wanted")) for name, each in pairs}
@@ -202,23 +202,24 @@ class MembershipConflict(Refused):
 
 
 class LimitReached(Refused):
-    """`facts["limit"]` names the limit, `facts["limit_count"]` is how much there may be, and
-    `detail` says what to do.
+    """A limit of the cluster is reached: `facts["limit"]` names it, `facts["limit_count"]` is its
+    value, and `detail` says what to do.
     """
 
     code = "limit_reached"
 
 
 class SessionLost(Refused):
-    """What this client remembers is of another cluster, or of a later state than this one has: it
-    was set up anew, or from a copy. What was acknowledged before may be gone.
+    """The cluster was set up anew or restored from a backup since this client last saw it.
+
+    Records that were acknowledged before may be gone.
     """
 
     code = "session_lost"
 
     @property
     def cluster_id(self) -> str | None:
-        """The id of the cluster that is there now."""
+        """Id of the cluster that answers now."""
         found = self.facts.get("cluster_id")
         return found if isinstance(found, str) else None
 

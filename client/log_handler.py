@@ -18,13 +18,13 @@ from .record import Record
 from .sync_client import Client
 
 KEPT_S = 3600.0
-"""How long records wait for a cluster that cannot be reached, as far as there is room."""
+"""Longest time that buffered records wait for an unreachable cluster."""
 LINGER_MS = 100
 TELL_EVERY_S = 60.0
 
 
 class _Outcome(SentFuture[int]):
-    """What becomes of a record: nobody asks, but somebody is told if it is lost."""
+    """A record's future that nobody waits for; it calls `lose` if the record fails."""
 
     def __init__(self, lose: Callable[[object], None]) -> None:
         self._lose = lose
@@ -35,12 +35,12 @@ class _Outcome(SentFuture[int]):
 
 
 class LogHandler(logging.Handler):
-    """Sends what is logged to a stream. The application never waits for that.
+    """A `logging` handler that sends to a stream, without ever blocking the application.
 
-    A record's value is the formatted text, its headers are `level` and `logger`. What finds no room
-    in `buffer_bytes`, waits for an hour, or is refused, is lost: stderr says why, once a minute at
-    most, and the stream how many, as soon as it takes records again. What a program leaves when it
-    ends is sent, for 10 s at most.
+    A record's value is the formatted text; its headers are `level` and `logger`. A record is lost
+    if it finds no room in `buffer_bytes`, waits for an hour, or is refused. The reason goes to
+    stderr, once a minute at most, and the count to the stream, as soon as that takes records again.
+    When the program ends, buffered records are sent for 10 s at most.
     """
 
     def __init__(
@@ -52,22 +52,20 @@ class LogHandler(logging.Handler):
         ca: str | PathLike[str] | None = None,
         buffer_bytes: int = 8 * 1024 * 1024,
     ) -> None:
-        """`urls`, `token` and `ca` are those of `Client`."""
+        """`urls`, `token` and `ca` are as in `Client`."""
         super().__init__()
         self._stream = stream
         self._client = client = Client(urls, token=token, ca=ca)
         self._producer = client.producer(
             stream, linger_ms=LINGER_MS, buffer_bytes=buffer_bytes, timeout=KEPT_S
         )
-        # What the client itself logs would bring more of it, and wait for who waits for the client.
+        # Drop what the client's own thread logs: it would cause more logging, and could deadlock.
         self.addFilter(lambda record: not client._thread.is_current)
         self._entries: deque[logging.LogRecord] = deque()
         self._sender: int | None = None
-        """The thread that sends them."""
+        """Id of the thread that is sending `_entries`."""
         self._lost: deque[int] = deque()
-        """How many records are lost of which the stream does not tell, in parts: any thread adds
-        some.
-        """
+        """Counts of lost records not yet reported to the stream; any thread may add one."""
         self._told_at = -TELL_EVERY_S
 
     def emit(self, record: logging.LogRecord) -> None:
@@ -104,7 +102,7 @@ class LogHandler(logging.Handler):
         return count
 
     def _send(self, record: Record, count: int = 1) -> None:
-        """`count` are lost if this one is."""
+        """Send `record`, which stands for `count` log records if it is lost."""
         lose = partial(self._lose, count)
         try:
             if not self._producer.offer(record, _Outcome(lose)):
@@ -124,8 +122,8 @@ class LogHandler(logging.Handler):
                 sys.stderr.write(f"{text}\n")
 
     def close(self) -> None:
-        """Send what is left, for 10 s at most, and say on stderr how many records are lost of which
-        the stream does not tell.
+        """Send the buffered records, for 10 s at most, and report on stderr how many lost records
+        the stream was not told of.
         """
         self._tell_stream()
         self._client.close()

@@ -19,13 +19,13 @@ P = TypeVar("P", bound=Page | SearchPage)
 Ts = TypeVarTuple("Ts")
 
 ENDING_S = 3.0
-"""How long calls may take to notice that their client was closed."""
+"""Time that calls get to notice that their client was closed, before they are cancelled."""
 
 _CLOSED = "the client is closed, or this was begun in the process before a fork"
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """It also looks up names while the interpreter ends, when no executor takes work any more."""
+    """An event loop that can resolve names at interpreter exit, when executors take no work."""
 
     def run_in_executor(
         self,
@@ -47,16 +47,16 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class LoopThread:
-    """The thread begins with the first work; any thread may bring some."""
+    """An event loop whose thread starts with the first work; any thread may submit work."""
 
     def __init__(self, client: object) -> None:
-        """`client` is what the loop works for.
+        """Keep a reference to `client`, the object that the loop works for.
 
-        The child of a fork has no such thread, but what it refers to stays in memory there, and has
-        to: connections that end in the child are taken from the parent's loop, too.
+        The child of a fork has no such thread, but must keep what the thread refers to in memory:
+        connections that are collected in the child are removed from the parent's loop too.
         """
         self._client = client
-        self._lock = threading.RLock()  # a signal's handler may call what it has interrupted
+        self._lock = threading.RLock()  # reentrant: a signal handler may call the client
         self._thread: threading.Thread | None = None
         self._is_closed = False
         self._loop: _Loop
@@ -66,7 +66,7 @@ class LoopThread:
         return self._is_closed
 
     def leave_to_parent(self) -> None:
-        """In the child of a fork: refuse what was begun before, instead of waiting for nobody."""
+        """Refuse further work in the child of a fork, where the thread does not exist."""
         self._lock = threading.RLock()
         self._is_closed = True
 
@@ -76,13 +76,13 @@ class LoopThread:
 
     @property
     def is_current(self) -> bool:
-        """Does the caller run on it?"""
+        """True if the caller runs on the loop's thread."""
         return threading.current_thread() is self._thread
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Return what `work` returns. An interrupt in this thread cancels it.
+        """Run `work` on the loop and return its result. An interrupt in this thread cancels it.
 
-        Raises ClientUnusable as `submit` does, and where waiting would never end.
+        Raises ClientUnusable after `stop`, and on the loop's own thread, where it would deadlock.
         """
         if self.is_current:
             work.close()
@@ -100,7 +100,7 @@ class LoopThread:
             raise
 
     def submit(self, work: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
-        """Have `work` done. Raises ClientUnusable after `stop`."""
+        """Schedule `work` on the loop. Raises ClientUnusable after `stop`."""
         with self._lock:
             if self._is_closed:
                 work.close()
@@ -108,7 +108,7 @@ class LoopThread:
             return asyncio.run_coroutine_threadsafe(work, self._begun())
 
     def call_later(self, seconds: float, callback: Callable[[], object]) -> None:
-        """Have `callback` called on the event loop. Raises as `submit`."""
+        """Schedule `callback` on the loop. Raises ClientUnusable after `stop`."""
         with self._lock:
             if self._is_closed:
                 raise ClientUnusable(_CLOSED)
@@ -130,7 +130,7 @@ class LoopThread:
             self._loop.close()
 
     def stop(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Take no more work, do `last`, which has to end what is under way, and end the thread."""
+        """Take no more work, run `last`, which must end the work under way, and end the thread."""
         with self._lock:
             if not self._is_closed and self._thread is not None:
                 asyncio.run_coroutine_threadsafe(self._end(last), self._loop)
@@ -147,7 +147,7 @@ class LoopThread:
                 _, late = await asyncio.wait(others, timeout=ENDING_S)
                 for task in late:
                     task.cancel()
-                # All of them: whoever would hear how they ended hears that the client is closed.
+                # Collect all results: their callers are told that the client is closed instead.
                 await asyncio.gather(*others, return_exceptions=True)
         finally:
             self._loop.stop()
@@ -158,11 +158,11 @@ def _others() -> set[asyncio.Task[Any]]:
 
 
 class _Pages(Generic[P]):
-    """What an asynchronous generator yields: one change of threads for each page."""
+    """An asynchronous generator of pages as an iterator, at one thread switch a page."""
 
     def __init__(self, thread: LoopThread, pages: AsyncGenerator[P, None]) -> None:
         self.unread: list[Record] = []
-        """The records of the newest page, as far as they were not taken yet."""
+        """The newest page's records, which `close` clears to end a loop over them."""
         self._thread = thread
         self._pages = pages
         self._waiting: asyncio.Task[Any] | None = None
@@ -216,7 +216,7 @@ class SyncIterator(Generic[T]):
         return next(self._items)
 
     def close(self) -> None:
-        """End it; a second call does nothing."""
+        """End the iteration; a second call does nothing."""
         self._pages.close()
 
 

@@ -1,4 +1,4 @@
-"""Streams of several partitions, which Kafka's tools make: each partition is a stream."""
+"""Streams with several partitions, as Kafka's tools create them: each partition is a stream."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ import logging
 _log = logging.getLogger(__name__)
 _TOLD_MAX = 100
 told: set[str] = set()
-"""Streams of which the log has said that they have partitions, or need not say so."""
+"""Streams for which the warning about partitions has been logged, or is not needed."""
 _SEED = 0x9747B28C
 _FACTOR = 0x5BD1E995
 _MASK = 0xFFFFFFFF
 
 
 def tell_of_partitions(about: str, count: int) -> None:
-    """Say in the log, once, that something was about one partition of `count`.
+    """Warn, once for each stream, that a call covered only the first of `count` partitions.
 
-    `about` is the stream's name, or the path of a call. One that ends with the name is about all.
+    `about` is the stream's name or a call's path. A path that ends with the name covers them all.
     """
     if count == 1:
         return
@@ -35,9 +35,9 @@ def tell_of_partitions(about: str, count: int) -> None:
 
 
 def partition_of(key: bytes, count: int) -> int:
-    """Return the number of the partition into which Kafka's clients put a key, of `count`.
+    """Return the partition, of `count`, to which Kafka's clients send a key.
 
-    That is murmur2, as Java's clients have it.
+    The hash is murmur2, as in the Java client.
     """
     mixed = _SEED ^ len(key)
     end = len(key) & ~3

@@ -1,4 +1,4 @@
-"""What `cute_logger` and `cute_logger.client` export."""
+"""The names that `cute_logger` and `cute_logger.client` export."""
 
 from .answers.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .answers.conditions import NoMatch, Unchanged

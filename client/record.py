@@ -1,4 +1,4 @@
-"""A record as one sends it and gets it, and the checks on what one sends."""
+"""The record that is sent and read, and the checks of one that is sent."""
 
 from __future__ import annotations
 
@@ -37,27 +37,27 @@ TIMESTAMP_MAX = 2**63 - 1
 
 
 class _Given(msgspec.Struct, frozen=True, gc=False):
-    """A record as it was made.
+    """The fields of a `Record`.
 
     A msgspec struct, because millions are read: it is made in a tenth of the time that a frozen
-    dataclass takes, and the garbage collector does not look at it.
+    dataclass takes, and the garbage collector does not track it.
     """
 
     value: bytes | None
-    """None is a tombstone: the key's earlier records count as deleted."""
+    """The payload; None is a tombstone, which marks the key's earlier records as deleted."""
     key: bytes | None = None
     headers: Mapping[str, str] = {}
-    """Names and their text. Of headers that are more than that, as much as a mapping can show."""
+    """Header texts by name. Repeated names, bytes and None are complete only in `header_list`."""
     timestamp: int | None = None
-    """ms since the Unix epoch; when sent as None, the leader's clock is used."""
+    """Time in ms since the epoch; if it is sent as None, the leader's clock is used."""
     offset: int | None = None
     header_list: HeaderList | None = None
 
 
 class Record(_Given, frozen=True, gc=False):
-    """One record. `offset` is None until the record was read from a stream.
+    """One record. `offset` is None unless the record was read from a stream.
 
-    Who makes one may give a datetime that has a time zone, or a text, as its `timestamp`.
+    In a record to be sent, `timestamp` may also be a datetime with a time zone, or a text.
     """
 
     if TYPE_CHECKING:
@@ -76,7 +76,7 @@ class Record(_Given, frozen=True, gc=False):
     def header_list(self) -> HeaderList:
         """All headers in their order, as pairs of name and value.
 
-        Kafka's clients may give a name several times, bytes that are no text, and None.
+        Kafka's clients may repeat a name, and may send None or bytes that are no text as a value.
         """
         given = super().header_list
         return pairs_of(self.headers) if given is None else given
@@ -95,10 +95,10 @@ def record_of(
     headers: Mapping[str, str] | None = None,
     timestamp: int | str | datetime | None = None,
 ) -> Record:
-    """Return what is to be sent as a checked `Record`; a str becomes its UTF-8 bytes.
+    """Return the arguments as a checked `Record`; a str becomes its UTF-8 bytes.
 
-    Raises TypeError for a wrong type and ValueError for a record that came with a second key,
-    headers or timestamp, or for a timestamp out of range.
+    Raises TypeError for a wrong type; ValueError for a `Record` together with `key`, `headers` or
+    `timestamp`, and for a timestamp out of range.
     """
     if isinstance(value, Record):
         if key is not None or headers is not None or timestamp is not None:
@@ -150,7 +150,7 @@ def _bytes_of(name: str, value: object) -> bytes | None:
 
 
 def utf8(name: str, text: str) -> bytes:
-    """Return `text` as bytes. Raises ValueError for what Python makes of a file's strange name."""
+    """Return `text` as UTF-8. Raises ValueError for a lone surrogate, as in odd file names."""
     try:
         return text.encode()
     except UnicodeEncodeError as error:
@@ -167,15 +167,15 @@ def _checked_headers(headers: object) -> Mapping[str, str]:
     for name, text in headers.items():
         if not isinstance(name, str) or not isinstance(text, str):
             raise TypeError(f"headers: names and values are str, not {name!r}: {text!r}")
-    # Of the exact types: subclasses are not packed.
+    # Convert subclasses to plain str: the packer refuses them.
     checked = {str.__str__(name): str.__str__(text) for name, text in headers.items()}
     if (name := due_header(checked)) is not None:
-        checked[name] = str(_due_ms(checked))  # older nodes know ms alone
+        checked[name] = str(_due_ms(checked))  # older nodes understand only ms
     return checked
 
 
 def _due_ms(headers: Mapping[str, str]) -> int:
-    """Return when a job is due. Raises ValueError if workers would not understand it."""
+    """Return the time at which a job is due. Raises ValueError if workers could not parse it."""
     name = due_header(headers)
     try:
         return 0 if name is None else due_ms(headers[name])
@@ -194,7 +194,7 @@ def _checked_timestamp(timestamp: object) -> int:
 
 @cache
 def _tell_of_seconds() -> None:
-    """Once: whoever sends one such record sends many."""
+    """Warn once: a program that sends one such timestamp sends many."""
     _log.warning(
         "timestamp: a record is of early 1970, or after 9999: are these ms since the epoch?"
     )

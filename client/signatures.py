@@ -1,4 +1,4 @@
-"""Methods that take the parameters of another one, and show them."""
+"""A decorator for methods that take the parameters of another method."""
 
 from __future__ import annotations
 

@@ -33,7 +33,7 @@ T = TypeVar("T")
 def _waits_for(
     method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Client, P], T]:
-    """Return a method for `Client` that returns what this one of `AsyncClient` comes to."""
+    """Return a blocking method for `Client` that runs this method of `AsyncClient`."""
 
     @wraps(method)
     def wait(self: Client, /, *args: P.args, **options: P.kwargs) -> T:
@@ -43,7 +43,12 @@ def _waits_for(
 
 
 class Client:
-    """`AsyncClient` with ordinary methods; may be used by several threads at once."""
+    """A blocking client with the methods of `AsyncClient`; several threads may use it at once.
+
+    `urls` are base URLs or HOST:PORT of nodes; one reachable node is enough. `token` defaults to
+    the variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that speak TLS. Every call is
+    retried at all known nodes for `timeout` seconds; a call's own `timeout=` overrides that.
+    """
 
     def __init__(
         self,
@@ -53,7 +58,7 @@ class Client:
         ca: str | PathLike[str] | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        """The arguments are those of `AsyncClient`."""
+        """Take the arguments of `AsyncClient`."""
         urls = checked_items("urls", urls, str)  # they are needed again in the child of a fork
         self._make = partial(AsyncClient, urls, token=token, ca=ca, timeout=timeout)
         self._client = self._make()
@@ -62,7 +67,7 @@ class Client:
         _clients.add(self)
 
     def _begin_in_child(self) -> None:
-        """Begin anew: connections, producers under way, and the name of leases are the parent's."""
+        """Start afresh after a fork: connections, producers and the lease name are the parent's."""
         if not self._thread.is_closed:
             parent = self._client._caller
             self._thread.leave_to_parent()
@@ -84,10 +89,11 @@ class Client:
         self.close()
 
     def close(self) -> None:
-        """End all calls that wait, in any thread, and the client's own thread.
+        """Close the client and end its thread.
 
-        They raise ClientUnusable, or OutcomeUnknown if they may have been carried out. What open
-        producers still hold is sent before, for 10 s at most; what fails is logged.
+        Waiting calls, in any thread, raise ClientUnusable, or OutcomeUnknown if they may have been
+        carried out. Open producers first send their buffered records, for 10 s at most; failures
+        are logged.
         """
         self._thread.stop(self._end)
         _producing.discard(self)
@@ -103,7 +109,7 @@ class Client:
 
     @property
     def session_token(self) -> int:
-        """The largest Raft index seen: `after=` for another session that shall see as much."""
+        """The largest Raft index seen; pass it as `after=` so that another client sees as much."""
         return self._client.session_token
 
     # --- appends
@@ -213,13 +219,12 @@ class Client:
 
 _clients: WeakSet[Client] = WeakSet()
 _producing: set[Client] = set()
-"""Clients that had producers and are not closed: what these hold has to be sent, though nobody else
-knows them any more."""
+"""Open clients that have had a producer; held strongly, so that their records are sent at exit."""
 
 
 @atexit.register
 def _send_the_rest() -> None:
-    """Send what a script leaves behind when it ends."""
+    """Send the records that are still buffered when a script ends."""
     ends = [
         client._thread.submit(client._end_producers())
         for client in _producing

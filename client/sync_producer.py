@@ -22,32 +22,34 @@ from .record import Record, record_of
 class SyncProducer:
     """A `BatchingProducer` for code without asyncio, made by `Client.producer`.
 
-    Leaving `with` sends all that was accepted, and raises the first failure whose future nobody
-    has looked at. A script that ends without that sends what is left, for 10 s at most, and logs
-    how many records are not known to be in. The futures are those of `concurrent.futures`.
+    Leaving `with` sends every accepted record, and raises the first failure whose future was never
+    inspected. A script that ends without closing the producer sends what is left, for 10 s at most,
+    and logs how many records are not known to be written. Futures are those of
+    `concurrent.futures`.
 
-    Records linger here and go to the event loop many at a time: to change threads takes longer than
-    all the rest.
+    Records linger in the calling thread and go to the event loop many at a time, because a thread
+    switch costs more than all the rest.
     """
 
     def __init__(self, make: Callable[[], tuple[LoopThread, BatchingProducer]]) -> None:
-        """`make` is called again in the child of a fork: what waits now is sent by the parent."""
+        """`make` is called again in the child of a fork; the parent sends what is buffered."""
         self._make = make
         self.begin()
 
     def begin(self) -> None:
-        """Begin without a record."""
+        """Start with an empty buffer; the client calls this in the child of a fork."""
         self._thread, self._producer = self._make()
-        self._lock = threading.RLock()  # a signal's handler may send, or close, too
-        """For those who send. The event loop never waits for it: who has it may wait for that."""
+        self._lock = threading.RLock()  # reentrant: a signal handler may send or close
+        """The senders' lock. The event loop never takes it: a holder may be waiting for the loop.
+        """
         self._handed: deque[tuple[RecordRow | bytes, int, SentFuture[int]]] = deque()
-        """What the event loop has not taken yet."""
+        """Records that the event loop has not taken yet."""
         self._handed_bytes = 0
-        """Of all that was ever put in there; only those who send write it."""
+        """Total bytes ever put into `_handed`; only senders write it."""
         self._taken_bytes = 0
-        """Of all that was taken out; only the event loop writes it."""
+        """Total bytes ever taken out of `_handed`; only the event loop writes it."""
         self._is_expected = False
-        """The event loop will look for what was handed over."""
+        """True if the event loop is scheduled to empty `_handed`."""
         self._batch_bytes = self._producer.config.batch_bytes
         self._linger_s = self._producer.config.linger_ms / 1000
         self._is_closed = False
@@ -76,12 +78,12 @@ class SyncProducer:
         return outcome
 
     def offer(self, record: Record, outcome: SentFuture[int]) -> bool:
-        """Accept a record and have `outcome` told about it; return False where `send` waits."""
+        """Accept a record with `outcome` as its future; return False if the buffer is full."""
         row = row_of(record_of(record))
         return self._hand_over(row, row_size(row), outcome)
 
     def _hand_over(self, row: RecordRow | bytes, size: int, outcome: SentFuture[int]) -> bool:
-        """Return False if there is no room."""
+        """Queue a record for the event loop; return False if there is no room."""
         with self._lock:
             before = self._handed_bytes - self._taken_bytes
             after = before + size
@@ -96,8 +98,8 @@ class SyncProducer:
             return True
 
     def _expect(self, seconds: float, taking: Callable[[], None]) -> None:
-        """Have the event loop take what was handed over. If it does so no more, take the last one
-        back, and raise ClientUnusable.
+        """Schedule `taking` on the event loop. If the producer or the client is closed, withdraw
+        the last record and raise ClientUnusable.
         """
         self._is_expected = True
         try:
@@ -106,7 +108,7 @@ class SyncProducer:
             self._thread.call_later(seconds, taking)
         except ClientUnusable:
             self._is_expected = False
-            with suppress(IndexError):  # it was taken just before, and its future tells
+            with suppress(IndexError):  # the loop has just taken it: its future reports
                 self._handed.pop()
                 raise
 
@@ -115,8 +117,8 @@ class SyncProducer:
         self._producer.end_linger()
 
     def take_over(self) -> None:
-        """Give the producer what was handed over; on the event loop."""
-        self._is_expected = False  # first, so that who comes too late for this time calls again
+        """Pass the queued records to the `BatchingProducer`; called on the client's own thread."""
+        self._is_expected = False  # first, so that a later sender schedules another call
         take = self._producer.take
         for _ in range(len(self._handed)):
             row, size, outcome = self._handed.popleft()
@@ -130,7 +132,9 @@ class SyncProducer:
     def send_many(self, values: Iterable[Record | bytes | str]) -> SentFuture[list[int]]:
         """Accept many records and return one future of all their offsets; wait for room as `send`.
 
-        `BatchingProducer.send_many` tells more.
+        All values are checked first, and may go in several batches. The future fails with Refused
+        if none was written, and with MixedOutcome if outcomes differ; see
+        `BatchingProducer.send_many`.
         """
         future: SentFuture[list[int]] = SentFuture()
         bulk = Bulk(values, future)  # in this thread: a generator is the caller's code
@@ -142,9 +146,9 @@ class SyncProducer:
         await self._producer.take_many(bulk)
 
     def flush(self) -> None:
-        """Send what was accepted and wait until each record's outcome is known.
+        """Send all accepted records and wait for their outcomes.
 
-        It raises nothing about them: their futures do, and `close`.
+        Failures are not raised here, but by the records' futures and by `close`.
         """
         self._thread.run(self._flush())
 
@@ -153,7 +157,7 @@ class SyncProducer:
         await self._producer.flush()
 
     def close(self) -> None:
-        """Flush, then accept nothing more. Raises the first failure that nobody has looked at."""
+        """Flush, then accept nothing more. Raises the first failure that was never inspected."""
         self._is_closed = True
         if self._thread.is_running:
             self._thread.run(self._close())

@@ -1,4 +1,4 @@
-"""The clock for what others may take once its time is over."""
+"""The clock for leases, which expire also while this machine sleeps."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 
 
 def uptime_s() -> float:
-    """Return the seconds of a clock that goes on while the machine sleeps, if it has one."""
+    """Return the seconds of a clock that keeps running during suspend, if the system has one."""
     if sys.platform == "linux":
         return time.clock_gettime(time.CLOCK_BOOTTIME)
     return time.monotonic()

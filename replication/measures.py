@@ -1,7 +1,4 @@
-"""What a node counts about itself: a few numbers, cheap enough to be counted always.
-
-They decide nothing. Whoever wants them reads them when asked.
-"""
+"""A node's counters about itself: cheap enough to be always on, and read on demand."""
 
 from __future__ import annotations
 
@@ -18,20 +15,21 @@ FLUSH_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0
 
 
 RECENT_S: Final = 60.0
+"""Age up to which a duration counts as recent."""
 RECENT_MAX: Final = 1000
-"""So many durations are called recent, none older than that."""
+"""Maximum number of recent durations that are kept."""
 
 
 class Durations:
-    """How many durations were at most so long, for a few bounds; and how long recent ones were."""
+    """A histogram of durations, with the recent ones kept for quantiles."""
 
     def __init__(self, bounds_s: Sequence[float]) -> None:
         self.bounds_s = bounds_s
-        """Upper bounds, inclusive, ascending, in seconds; a last one without end is implied."""
+        """Upper bounds of the buckets: inclusive, ascending, in seconds; infinity is implied."""
         self.sum_s = 0.0
         self._counts = [0] * (len(bounds_s) + 1)
         self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_MAX)
-        """When each ended, and how long it took."""
+        """Pairs of end time and duration."""
 
     def add(self, seconds: float) -> None:
         self._counts[bisect_left(self.bounds_s, seconds)] += 1
@@ -39,7 +37,7 @@ class Durations:
         self._recent.append((clock.now(), seconds))
 
     def recent(self, share: float, within_s: float = RECENT_S) -> float | None:
-        """So long that this share of the recent ones took no longer; None if there are none."""
+        """Return the quantile `share` (below 1) of the recent durations; None if there are none."""
         now = clock.now()
         while self._recent and self._recent[0][0] < now - RECENT_S:
             self._recent.popleft()
@@ -47,7 +45,7 @@ class Durations:
         return seconds[int(share * len(seconds))] if seconds else None
 
     def cumulated(self) -> Iterator[tuple[float, int]]:
-        """Yield each bound, the endless one last, with the number of durations up to it."""
+        """Yield each bound, infinity last, with the number of durations up to it."""
         count = 0
         for bound_s, inside in zip((*self.bounds_s, float("inf")), self._counts, strict=True):
             count += inside
@@ -56,33 +54,33 @@ class Durations:
 
 @dataclass(slots=True)
 class Measures:
-    """Counted since the process started. Changed on the event loop only."""
+    """Counters since the process started. Changed on the event loop only."""
 
     started_at: float = field(default_factory=lambda: clock.now())
-    """By `clock.now`."""
+    """Start of the process, by `clock.now`."""
     file_limit: int | None = None
-    """How many files the process may open, if it was looked up."""
+    """Number of files that the process may open; None if it was not looked up."""
     flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))
-    """Writes of the write-ahead log with their fdatasync."""
+    """Durations of writes of the write-ahead log, with their fdatasync."""
     flushed_bytes: int = 0
     checkpoints: int = 0
     checkpoint_s: float | None = None
-    """How long the last checkpoint took."""
+    """Duration of the last checkpoint."""
     repaired_bytes: int = 0
-    """Written in the place of damaged bytes."""
+    """Bytes written in place of damaged ones."""
     scrubbed_bytes: int = 0
-    """Read in the background to look for damage."""
+    """Bytes read in the background to look for damage."""
     compacted_bytes: int = 0
-    """Read to compact streams: to find out what may go, and to do it."""
+    """Bytes read by compaction, to plan and to merge."""
     compaction_written_bytes: int = 0
-    """Of the segments that compaction made here."""
+    """Bytes of the segments that compaction wrote on this node."""
     compactions: int = 0
-    """Runs of segments that compaction made one of here."""
+    """Number of runs of segments that compaction merged on this node."""
     compaction_removed_records: int = 0
     compaction_s: float = 0.0
-    """Its steps took so long, with their time in the queue for the streams' thread."""
+    """Total duration of compaction's steps, including their wait for the streams' worker thread."""
     damaged_checkpoints: int = 0
-    """Found so and written anew."""
+    """Number of checkpoints that were found damaged and rewritten."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,53 +88,53 @@ class DamagedPlace:
     """Bytes of a stream that cannot be read here, and are fetched from another node."""
 
     stream: str | None
-    """None if the stream was deleted meanwhile."""
+    """Name of the stream; None if it was deleted meanwhile."""
     segment: int
-    """Base offset."""
+    """Base offset of the segment."""
     position: int
-    """Byte of the segment's file where the first bad batch begins."""
+    """Position in the segment's file of the first damaged batch."""
     offset: int
-    """Of that batch."""
+    """Offset of the first damaged batch."""
     reason: str
-    """What is wrong with it."""
+    """Description of the damage."""
     copies: dict[str, str]
-    """What was found of the other nodes' copies when they were last asked, by node."""
+    """State of each other node's copy when it was last asked, by node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Vitals:
-    """What an operator watches of a replica, besides its `ClusterStatus`, as of now."""
+    """A replica's current figures for operators, besides its `ClusterStatus`."""
 
     measures: Measures
     wal_pending_bytes: int
-    """Written to the write-ahead log's buffer and not durable yet."""
+    """Bytes in the write-ahead log's buffer that are not durable yet."""
     waiting_bytes: int
-    """Appends that are queued or uncommitted, on the leader."""
+    """Bytes of appends that are queued or uncommitted, on the leader."""
     disk_free_bytes: int | None
-    """None before the first look at the disk."""
+    """Free space on the data disk; None before it is first measured."""
     disk_is_short: bool
     disk_is_full: bool
     disk_full_in_ms: int | None
-    """If it goes on filling as it did for hours; None if it did not."""
+    """Time until space is short, if the disk keeps filling as it has for hours; else None."""
     stream_count: int
     record_count: int
-    """Appended to them, the ones that are gone included."""
+    """Number of records ever appended to the streams, removed ones included."""
     stream_bytes: int
     damaged_places: int
     unrepaired_places: int
-    """Of these, the ones that no other node could help with so far."""
+    """Number of damaged places for which no other node has had a good copy so far."""
     cached_bytes: int
-    """Batches kept in memory for readers."""
+    """Bytes of batches kept in memory for readers."""
     cache_hits: int
-    """Reads of batches that were answered from memory …"""
+    """Number of batch reads answered from memory."""
     cache_misses: int
-    """… and those that went to a file."""
+    """Number of batch reads that went to a file."""
     is_compacting: bool
-    """A pass is under way, which this node leads."""
+    """True while this node leads a compaction pass."""
     compactions_waiting: int
-    """Runs agreed upon, that are still to be done to this node's files."""
+    """Number of committed compactions still to be applied to this node's files."""
     group_count: int
     group_lag_max: int
-    """Records that the group furthest behind has before it in one stream."""
+    """Largest lag of any group in any stream, in records."""
     jobs: JobCounts
-    """What workers of all groups have under way."""
+    """Unfinished jobs of all groups, by state."""

@@ -14,27 +14,27 @@ from ..storage.numbers import Number
 from .open_jobs import JobCounts
 
 StreamConfig = Mapping[str, int | str | bool]
-"""A stream's settings under their public names (`retention.ms` …), complete: defaults filled in."""
+"""A stream's settings by their public names (`retention.ms` …), with defaults filled in."""
 
 
 class ProducerStamp(msgspec.Struct, frozen=True):
-    """Which batch of which producer this is: appended at most once."""
+    """The identity of a producer's batch, by which it is appended at most once."""
 
     id: int
     epoch: int
     sequence: int
-    """Counts the batches this producer sent to this stream, from 0."""
+    """Number of the batch among those that this producer sent to this stream, from 0."""
 
 
 @dataclass(frozen=True, slots=True)
 class NoRecord:
-    """A condition: no record behind an offset has this value, as its key or in an index."""
+    """A condition: no record after an offset has this value, as its key or in a secondary index."""
 
     value: bytes
     after: int
-    """-1: no record at all."""
+    """The offset; -1 requires that there is no such record at all."""
     index: str | None = None
-    """None: the key."""
+    """Name of the secondary index; None for the key."""
     type: TermType = "auto"
 
 
@@ -46,7 +46,7 @@ class Append(msgspec.Struct, frozen=True):
     """Records as `storage.batches.record` packs them, then compressed as `codec` says."""
     count: int
     record_bytes_max: int
-    """Size of the largest record, for the stream's `max.message.bytes`; Kafka means the batch."""
+    """Size of the largest record, for the stream's `max.message.bytes`; from Kafka, the batch's."""
     max_timestamp: int | None = None
     """Largest timestamp a record carries, ms since the epoch; None if no record carries one."""
     if_offset: int | None = None
@@ -55,68 +55,69 @@ class Append(msgspec.Struct, frozen=True):
     idempotency_key: str | None = None
     codec: int = CODEC_NONE
     digest: bytes | None = None
-    """`body_digest` of the uncompressed body, None if that is `body`; a Kafka batch's own."""
+    """`body_digest` of the uncompressed body (None if `body` is that), or a Kafka batch's own."""
     keyless: int = 0
-    """Records without a key: a compacted stream refuses the batch."""
+    """Number of records without a key: a compacted stream refuses a batch that has any."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Where an acknowledged batch is, for ever."""
+    """The acknowledgement of an appended batch; its offsets never change."""
 
     stream: str
     first_offset: int
-    """Of its first record."""
+    """Offset of the batch's first record."""
     last_offset: int
-    """Of its last record."""
+    """Offset of the batch's last record."""
     count: int
-    """Records in it."""
+    """Number of records in the batch."""
     timestamp: int
-    """ms since the epoch, assigned by the leader."""
+    """Append time by the leader's clock, ms since the epoch."""
     term: int
     index: int
     duplicate: bool
     id: str | None
-    """The stream's; None for a repeated transaction of a version that did not note it."""
+    """Id of the stream; null for a repeated transaction that an older build carried out."""
     durability: str = "quorum"
-    """On whose disks it is: a majority's."""
+    """`quorum`: the batch is on the disks of a majority."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamInfo:
     id: str
-    """No other stream has it, of this name or another, in this cluster or another."""
+    """Id of the stream, unique across names and clusters."""
     name: str
     config: StreamConfig
     log_start_offset: int
     high_watermark: int
     bytes: int
-    """On each node's disk."""
+    """Size on each node's disk."""
     segments: int
-    """Files they are in."""
+    """Number of segment files."""
     last_timestamp: int | None
-    """Of the newest record; null if there never was one."""
+    """Timestamp of the newest record, ms since the epoch; null if there never was one."""
     partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
-    """Names, if it has several; all else here is of the one that was asked for."""
+    """Names of the partitions, if there are several; the other fields describe the one asked for.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class OffsetCommit:
-    """How far a group has come in a stream: everything below `offset` is done."""
+    """A group's progress in a stream: all records below `offset` are done."""
 
     group: str
     stream: str
     offset: int
     lease: int | None = None
-    """Under which lease; None is refused while somebody holds one."""
+    """Number of the committer's lease; None is refused while any member holds one."""
     stream_id: str | None = None
-    """Refused if the stream is another one."""
+    """A condition: the commit is refused if the stream has another id."""
     metadata: str = ""
-    """Any text, to be found with the offset."""
+    """Any text, stored and returned with the offset."""
     leader_epoch: int | None = None
-    """Term of the record before the offset."""
+    """Raft term of the record before the offset."""
     may_be_ahead: bool = False
-    """Taken although the stream ends before the offset."""
+    """True to accept an offset beyond the stream's end."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,10 +125,10 @@ class CommitReceipt:
     group: str
     stream: str
     offset: int
-    """Everything below it is done."""
+    """The committed offset: all records below it are done."""
     high_watermark: int
     lag: int
-    """Records from `offset` to the high watermark."""
+    """Number of records from `offset` to the high watermark."""
     term: int
     index: int
 
@@ -137,63 +138,63 @@ class LeaseGrant:
     group: str
     stream: str
     member: str
-    """Who holds it."""
+    """Name of the lease's holder."""
     lease: int
-    """Larger than every lease granted before, so that it fences its predecessors elsewhere too."""
+    """A fencing token, usable in other systems too: larger than that of every earlier lease."""
     expires_in_ms: int
-    """Renew it before."""
+    """Time until the lease ends, unless it is renewed."""
     offset: int | None
-    """Committed so far: where to go on."""
+    """The group's committed offset, where reading continues; null if nothing is committed."""
     high_watermark: int
     term: int
     index: int
     id: str
-    """The stream's."""
+    """Id of the stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
     member: str
-    """Who holds it."""
+    """Name of the lease's holder."""
     expires_in_ms: int
-    """As this node's clock has it. 0: expired, the next one who asks gets it."""
+    """Time left by the answering node's clock; 0 if expired, so that the next to ask gets it."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPosition:
-    """A group's place in one stream."""
+    """A group's progress in one stream."""
 
     group: str
     stream: str
     id: str
-    """The stream's."""
+    """Id of the stream."""
     offset: int | None
-    """None: leased, and nothing committed yet."""
+    """The committed offset; null if a lease was taken but nothing is committed yet."""
     committed_at: int | None
     """Timestamp of the commit, ms since the epoch."""
     log_start_offset: int
     high_watermark: int
     lag: int
-    """Records from `offset` to the high watermark, trimmed ones included; of all that are kept, if
-    nothing is committed. Where workers share the stream: records that are due and that none has.
+    """Number of records from `offset` to the high watermark, trimmed ones included; without a
+    commit, of all kept records. If workers share the stream: of due records that no worker holds.
     """
     lease: LeaseInfo | None
-    """Who may commit; null: everybody."""
+    """The lease whose holder alone may commit; null if anybody may."""
     index: int
-    """This node's applied index."""
+    """Raft index that the answering node has applied."""
     metadata: str = ""
-    """What came with the commit; only Kafka's clients send some."""
+    """Text that came with the commit; only Kafka's clients send one."""
     leader_epoch: int | None = None
-    """Term of the record before `offset`, likewise."""
+    """Raft term of the record before `offset`; only Kafka's clients send one."""
     jobs: JobCounts | None = None
-    """What workers have under way; null: none share the stream."""
+    """Unfinished jobs by state; null if no workers share the stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
     name: str
     streams: list[GroupPosition]
-    """Its place in each stream."""
+    """The group's progress in each stream."""
 
 
 class LeasedJobs(msgspec.Struct, frozen=True, array_like=True):
@@ -207,13 +208,13 @@ class ReturnedJobs(msgspec.Struct, frozen=True, array_like=True):
     lease: Number
     offsets: list[Number]
     delay_ms: Number
-    """Nobody gets them before."""
+    """Time for which no worker gets the jobs."""
     is_tried: bool
-    """The attempt counts."""
+    """True if the attempt counts."""
 
 
 class DoneJobs(msgspec.Struct, frozen=True, array_like=True):
-    """Records that are done if the rest of a transaction is."""
+    """Jobs that a transaction marks as done, if the rest of it succeeds."""
 
     group: str
     stream: str
@@ -223,48 +224,48 @@ class DoneJobs(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class JobsWork:
-    """What a worker has done, and how many records it wants to do next."""
+    """A worker's request: its reports on jobs, and how many more it wants."""
 
     group: str
     stream: str
     member: str
-    """A name for people to read."""
+    """The worker's name, for people to read."""
     take: int
-    """Records, at most."""
+    """Maximum number of jobs to hand out."""
     ttl_ms: int
-    """How long it has them to itself, and those that are kept, from now."""
+    """Duration, from now, of the lease on the new and the kept jobs."""
     done: list[LeasedJobs]
     kept: list[LeasedJobs]
-    """It still works at them."""
+    """Jobs that the worker is still working on."""
     returned: list[ReturnedJobs]
     begun: Sequence[LeasedJobs] = ()
-    """It begins these now, which it took ahead."""
+    """Prefetched jobs that the worker begins now."""
     is_ahead: bool = False
-    """It says later which of those that it wants it begins. Below feature level 6 that is the same
-    as if it began all of them at once.
+    """True if the new jobs are prefetched, and reported as begun later. Below feature level 6 they
+    all count as begun at once.
     """
 
 
 @dataclass(frozen=True, slots=True)
 class TakenJobs:
-    """What a worker gets, and what became of what it said."""
+    """The answer to a worker's request: its new jobs, and those that it lost."""
 
     group: str
     stream: str
     lease: int | None
-    """Under which it has the jobs; None: there are none."""
+    """Number of the lease on the new jobs; None if there are none."""
     expires_in_ms: int
-    """Then others get them, unless they are done, or kept for longer."""
+    """Time until other workers get the jobs, unless they are done or kept."""
     jobs: list[tuple[int, int]]
-    """Offset of each record, and how many attempts there were with this one."""
+    """Each job's offset, with its number of attempts including this one."""
     lost: list[int]
-    """Records that it had for too long, so that another worker has them now."""
+    """Offsets of jobs that other workers got, because this one held them too long."""
     offset: int
-    """All records below it are done."""
+    """The group's committed offset: all records below it are done."""
     term: int
     index: int
     suspects: list[int] | None = None
-    """Those of the jobs with which a worker fell silent. None: below feature level 6."""
+    """Offsets of the new jobs with which a worker once fell silent; None below feature level 6."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -272,25 +273,25 @@ class Transaction:
     """Appends, commits and jobs that happen all or not at all."""
 
     appends: list[Append]
-    """Their `idempotency_key` is not used: the whole has one."""
+    """The batches. Their own `idempotency_key` is ignored: the transaction has one."""
     commits: list[OffsetCommit]
     idempotency_key: str | None = None
     jobs: Sequence[DoneJobs] = ()
     producer: tuple[int, int] | None = None
-    """Id and epoch of whose open transaction this commits (`replica.producers`)."""
+    """Id and epoch of the producer whose open transaction this commits (`replica.producers`)."""
 
 
 @dataclass(frozen=True, slots=True)
 class TransactionReceipt:
     appends: list[Receipt]
-    """Where each batch is."""
+    """One receipt for each append."""
     commits: list[CommitReceipt]
-    """What was committed."""
+    """One receipt for each offset commit."""
     term: int
     index: int
     duplicate: bool
     durability: str = "quorum"
-    """As in each receipt."""
+    """`quorum`: the transaction is on the disks of a majority."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -298,12 +299,12 @@ class ReadResult:
     """Whole batches that cover the range asked for: the first may begin before `offset`."""
 
     id: str
-    """The stream's."""
+    """Id of the stream."""
     batches: list[Batch]
     log_start_offset: int
     high_watermark: int
     index: int
-    """This node's applied index when the read was answered."""
+    """Raft index that this node had applied when it answered the read."""
     term: int
     lag_ms: int
     """Milliseconds since this node last heard from the leader; 0 on the leader."""

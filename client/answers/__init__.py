@@ -1,1 +1,1 @@
-"""What callers get back: streams, cluster, groups, indexes."""
+"""The dataclasses that calls return or take, and their decoders."""

@@ -1,4 +1,4 @@
-"""The cluster and its nodes as a node answers them. Members not known here are ignored."""
+"""Answers about the cluster and its nodes."""
 
 from __future__ import annotations
 
@@ -11,79 +11,93 @@ from .decoding import Decoder, field_of, list_of, typed
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
+    """One member, as the answering node sees it. `uptime_ms` and all fields after it are None if
+    the member is silent, or runs a build that does not report them.
+    """
+
     id: str
     http: str | None
-    """Base URL the node advertises; None until it has been heard from."""
+    """Base URL that the node advertises; None until it has been heard from."""
     raft: str | None
+    """HOST:PORT at which the node listens for its peers."""
     role: str
+    """`voter` or `learner`."""
     state: str
+    """`leader`, `follower`, `candidate`, or `unknown` if the answering node cannot tell."""
     match_index: int | None
+    """Raft index of the newest entry known to be on the node's disk."""
     connected: bool
+    """True if the answering node hears from it; false also for one that hangs or is frozen."""
     last_seen_ms: int | None
+    """Time since the node was last heard from."""
     clock_offset_ms: int | None = None
-    """How far its wall clock is ahead of the majority's."""
+    """Lead of the node's wall clock over the majority's."""
     version: str | None = None
-    """Of its build; None until it has been heard from."""
+    """Version of the node's build; None until it has been heard from."""
     drained: bool = False
-    """It leaves leading to others."""
+    """True if the node leaves leadership to others."""
     uptime_ms: int | None = None
-    """This and all below: None if the node is not heard, or runs a build that does not say."""
+    """Time since the node's process started."""
     disk_free_bytes: int | None = None
     disk_bytes: int | None = None
-    """Size of the disk that has its data."""
+    """Size of the node's data disk."""
     fsync_p99_ms: float | None = None
-    """Of its write-ahead log, lately; None if nothing was written."""
+    """99th percentile of recent fsyncs of the write-ahead log; None if nothing was written."""
     round_trip_ms: float | None = None
-    """From the node that answered to this one and back."""
+    """Round-trip time between the answering node and this one."""
     disk_is_short: bool | None = None
-    """Too little room: appends are refused while a majority, or the leader, says so."""
+    """True if space is low: appends are refused while a majority, or the leader, says so."""
     disk_full_in_ms: int | None = None
-    """Until then, if the disk goes on filling as it did in each of the last six hours, or on each
-    of the last three days; None if it did not.
+    """Time until `disk_is_short`, if the disk keeps filling as it did in each of the last six
+    hours, or on each of the last three days; None if it did not.
     """
     damaged_places: int | None = None
-    """Of its files, that are being repaired."""
+    """Number of damaged places in the node's files that are being repaired."""
     file_limit: int | None = None
-    """How many files it may open."""
+    """Number of files that the node's process may open."""
     settings: dict[str, int] | None = None
-    """Those that should be the same on all nodes; ms and bytes."""
+    """Node settings that should be equal on all nodes, by name; in ms or bytes."""
 
 
 @dataclass(frozen=True, slots=True)
 class LimitInfo:
-    """Something of which there is nearly as much as there may be."""
+    """A limit of the cluster that is nearly reached."""
 
     name: str
     used: int
-    """How much there is."""
+    """Amount in use."""
     limit: int
-    """How much there may be."""
+    """Largest amount allowed."""
     owner: dict[str, str]
-    """What has most of it, where each has a limit of its own: `stream`, `group`, `producer`."""
+    """The heaviest user, if each has a limit of its own: `stream`, `group`, `producer`."""
     detail: str
-    """What it is, and what to do."""
+    """A sentence that describes the limit and says what to do."""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterInfo:
+    """Members, leader and progress of the cluster, as one node sees them."""
+
     cluster_id: str | None
     node: str
-    """Id of the node that answered."""
+    """Id of the answering node."""
     leader: str | None
     term: int
     commit_index: int
+    """Raft index of the newest entry known to be committed."""
     applied_index: int
+    """Raft index of the newest entry that the answering node has applied."""
     feature_level: int | None = None
-    """What all members understand: it rises by itself once all run a newer build."""
+    """Feature level that all members understand; it rises by itself once all run a newer build."""
     nodes: list[NodeInfo] = field(default_factory=list)
     waits_for: dict[str, str] = field(default_factory=dict)
-    """While nobody leads: the nodes that are needed and missing, and what is wrong with each."""
+    """Missing nodes that an election needs, each with its problem; empty if there is a leader."""
     newest_backup_at: int | None = None
-    """When the newest backup was noted, ms since the epoch; None if there was none."""
+    """Time at which the newest backup was noted, ms since the epoch; None if there was none."""
     oldest_record_at: int | None = None
-    """When the oldest record was appended, of those in the 100 oldest streams."""
+    """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
     limits: list[LimitInfo] = field(default_factory=list)
-    """Those of which 80 % is used, or more."""
+    """Limits of which 80 % or more is used."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh

@@ -1,4 +1,4 @@
-"""Conditions on which an append is carried out, beside the stream's next offset."""
+"""Conditions that an append can have besides `if_offset`."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import TypeAlias
 
 @dataclass(frozen=True, slots=True)
 class Unchanged:
-    """No record of `key` lies behind offset `since`; -1: there is none."""
+    """A condition of an append: `key` has no record after offset `since`; with -1, none at all."""
 
     key: bytes | str
     since: int
@@ -16,9 +16,10 @@ class Unchanged:
 
 @dataclass(frozen=True, slots=True)
 class NoMatch:
-    """A search of the index with `eq` finds nothing behind offset `after`; -1: nothing at all.
+    """A condition of an append: searching the secondary index `index` for `eq` finds no record
+    after offset `after`; with -1, none at all.
 
-    As there, a str is a text and an int a number.
+    As in a search, a str matches text and an int matches a number.
     """
 
     index: str

@@ -1,4 +1,4 @@
-"""Consumer groups, leases and transactions: what callers pass in, and what a node answers."""
+"""Arguments and answers of consumer groups, leases and transactions."""
 
 from __future__ import annotations
 
@@ -13,78 +13,86 @@ from .streams import Receipt, receipt_from
 
 @dataclass(frozen=True, slots=True)
 class Lease:
-    """The right to commit for a group in a stream, until somebody else gets it."""
+    """The exclusive right to commit a group's offset in a stream, until another member gets it."""
 
     group: str
     stream: str
     member: str
     number: int
-    """Larger than that of every lease granted before: it fences them in other systems, too."""
+    """A fencing token, usable in other systems too: larger than that of every earlier lease."""
     expires_in_ms: int
-    """Counted from when it was granted: renew it before, by asking again."""
+    """Lifetime from the moment of the grant; call `lease` again before it ends."""
     offset: int | None
-    """What the group has committed: where to go on."""
+    """The group's committed offset, where reading continues; None if nothing is committed."""
     index: int
+    """Raft index of the grant."""
     stream_id: str | None = None
-    """Of the stream that `offset` belongs to; None from an older node."""
+    """Id of the stream that `offset` belongs to; None from an older node."""
     cluster: str | None = None
-    """The cluster that granted it: in another one the number is somebody else's."""
+    """Id of the cluster that granted the lease; `number` means nothing in another one."""
 
 
 @dataclass(frozen=True, slots=True)
 class CommitReceipt:
+    """The confirmation that a group has processed all records below `offset`."""
+
     group: str
     stream: str
     offset: int
     high_watermark: int
     lag: int
-    """Records from `offset` to the high watermark."""
+    """Number of records from `offset` to the high watermark."""
     index: int
+    """Raft index of the commit."""
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
     member: str
     expires_in_ms: int
-    """0: expired, and nobody else has asked for it."""
+    """Time left; 0 if the lease has expired and no other member has asked for it."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobCounts:
-    """Records that workers have come to, and that are not done."""
+    """Numbers of unfinished jobs by state, among the records that workers have reached."""
 
     free: int
-    """Due, and no worker has them."""
+    """Jobs that are due and that no worker holds."""
     taken: int
+    """Jobs that a worker holds."""
     delayed: int
+    """Jobs that are not due yet, at first or after a failure."""
     blocked: int
-    """An earlier one of their key is not done."""
+    """Jobs that wait for an earlier job with the same key."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupPosition:
-    """A group's place in one stream."""
+    """A group's progress in one stream."""
 
     stream: str
     offset: int | None
-    """None: leased, and nothing committed yet."""
+    """The committed offset; None if a lease was taken but nothing is committed yet."""
     committed_at: int | None
-    """ms since the epoch."""
+    """Time of the commit, ms since the epoch."""
     log_start_offset: int
     high_watermark: int
     lag: int
-    """Records from `offset` to the high watermark; where workers share the stream, records that are
-    due and that none has.
+    """Number of records from `offset` to the high watermark; if workers share the stream, number of
+    records that are due and that no worker holds.
     """
     lease: LeaseInfo | None
     stream_id: str | None = None
-    """Of the stream that `offset` belongs to; None from an older node."""
+    """Id of the stream that `offset` belongs to; None from an older node."""
     jobs: JobCounts | None = None
-    """What workers have under way; None: none share the stream, or an older node was asked."""
+    """Unfinished jobs; None if no workers share the stream, or from an older node."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
+    """A consumer group with its progress in each stream."""
+
     name: str
     streams: list[GroupPosition]
 
@@ -96,41 +104,43 @@ class TxAppend:
     stream: str
     records: Record | bytes | str | list[Record | bytes | str]
     if_offset: int | None = None
-    """Only if the stream's next offset is this one, the transaction's earlier appends counted."""
+    """A condition: the stream's next offset, after the transaction's earlier appends."""
     only_if: Condition | Sequence[Condition] | None = None
-    """Only if a key is Unchanged or an index finds NoMatch; several have to hold all."""
+    """An `Unchanged` or `NoMatch` condition, or several that must all hold."""
 
 
 @dataclass(frozen=True, slots=True)
 class TxCommit:
-    """How far a group has come, once the transaction is done."""
+    """An offset commit in a transaction: `group` has processed all records below `offset`."""
 
     group: str
     stream: str
     offset: int
     lease: Lease | int | None = None
     stream_id: str | None = None
-    """Only if the stream is this one, not a later one of its name."""
+    """A condition: the id of the stream, which rules out a later stream of the same name."""
 
 
 @dataclass(frozen=True, slots=True)
 class TxJob:
-    """A worker's record that is done with the transaction."""
+    """A job that a transaction marks as done."""
 
     group: str
     stream: str
     offset: int
     lease: int
-    """Under which the worker got it."""
+    """Number of the lease under which the worker got the job."""
 
 
 @dataclass(frozen=True, slots=True)
 class TxReceipt:
+    """The confirmation of a transaction, with a receipt for each append and commit."""
+
     appends: list[Receipt]
     commits: list[CommitReceipt]
     index: int
     duplicate: bool
-    """True if it had been done before and these are the first receipts again."""
+    """True if the transaction was a repeat, and these are the receipts of the first one."""
 
 
 lease_from = Decoder(

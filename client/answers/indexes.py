@@ -1,4 +1,4 @@
-"""Secondary indexes and search results as a node answers them."""
+"""Answers about secondary indexes and searches."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .decoding import Decoder, field_of, list_of
 
 @dataclass(frozen=True, slots=True)
 class IndexInfo:
-    """An index as the node that answered has it."""
+    """A secondary index, in its state on the answering node."""
 
     name: str
     kind: str
@@ -19,22 +19,23 @@ class IndexInfo:
     on: str
     """`key`, `header:NAME` or `value:/json/pointer`."""
     state: str
-    """`building`, `ready`."""
+    """`building` until the index has caught up once, then `ready`."""
     coverage: float
-    """Share of the stream that it covers, 0 to 1; searches are right whatever it is."""
+    """Share of the stream that is indexed, 0 to 1; search results are right at any coverage."""
 
 
 @dataclass(frozen=True, slots=True)
 class SearchPage:
-    """Some of what a search finds."""
+    """One page of a search's results."""
 
     records: list[Record]
     cursor: str | None
-    """Where to go on, at any node; None: there is nothing more."""
+    """The `cursor` argument for the next page, valid at any node; None on the last page."""
     coverage: float
     high_watermark: int
-    """Records from here on were not looked at."""
+    """First offset that the search did not look at."""
     index: int
+    """Raft index that the answering node had applied."""
 
 
 index_from = Decoder(IndexInfo)

@@ -1,4 +1,4 @@
-"""Records that workers share, as a node lists them."""
+"""Answers about jobs, the records that a group's workers share."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from .decoding import Decoder, field_of, list_of
 
 @dataclass(frozen=True, slots=True)
 class JobInfo:
-    """A record that is not done, as far as workers have come."""
+    """An unfinished job, among the records that workers have reached."""
 
     offset: int
     state: str
-    """`taken`; `delayed`; `blocked`, by an earlier one of its key; `free`."""
+    """`free`, `taken`, `delayed`, or `blocked` by an earlier job with the same key."""
     attempts: int
     member: str | None
-    """The worker that has it, or had it last."""
+    """The worker that holds the job, or held it last."""
     free_in_ms: int
-    """Until others may get it."""
+    """Time until another worker may get the job."""
     taken_at: int | None = None
-    """Since when its worker has it, ms since the epoch; None: nobody has it, or an older node was
-    asked.
+    """Time at which its worker took the job, ms since the epoch; None if no worker holds it, or
+    from an older node.
     """
 
 

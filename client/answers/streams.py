@@ -1,4 +1,4 @@
-"""Receipts, pages and streams as a node answers them. Members not known here are ignored."""
+"""Answers about streams: receipts, pages of records, and a stream's state."""
 
 from __future__ import annotations
 
@@ -18,65 +18,71 @@ from ..record import Record
 from .decoding import Decoder, field_of, list_of, typed
 
 READ_BYTES = 1024 * 1024
-"""What a node looks at for one answer if not told otherwise."""
+"""Default of `max_bytes`: the bytes that a node scans for one answer."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Where an acknowledged batch is, for ever."""
+    """The acknowledgement of an appended batch; its offsets never change."""
 
     stream: str
     first_offset: int
     last_offset: int
+    """Offset of the batch's last record, inclusive."""
     count: int
     timestamp: int
-    """ms since the epoch, assigned by the leader."""
+    """Append time by the leader's clock, ms since the epoch."""
     term: int
     index: int
-    """Number of the Raft entry: a session token for reads at any node."""
+    """Raft index of the append. A read with `after=index` sees the batch at any node."""
     duplicate: bool
-    """True if the batch had been appended before and this is the first receipt again."""
+    """True if the append was a repeat, and this is the receipt of the first one."""
     durability: str
-    """`quorum`: on disk on a majority."""
+    """`quorum`: the batch is on the disks of a majority."""
     stream_id: str | None = None
-    """Tells the stream from another one that gets its name later; None from an older node."""
+    """Id of the stream, which a later one of its name does not share; None from an older node."""
 
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """One answer to a read."""
+    """The records of one read, with the stream's bounds."""
 
     stream: str
     records: list[Record]
     next_offset: int
-    """Where to read on."""
+    """The `offset` argument for the next page."""
     log_start_offset: int
+    """Offset of the oldest record that is kept."""
     high_watermark: int
+    """End of the committed records, exclusive."""
     index: int
+    """Raft index that the answering node had applied."""
     term: int
     lag_ms: int
-    """Milliseconds since the node that answered heard from the leader."""
+    """Time since the answering node heard from the leader."""
     why: str | None = None
-    """Why there are no records."""
+    """The reason why the page is empty, if it is."""
     stream_id: str | None = None
-    """Tells the stream from another one that gets its name later; None from an older node."""
+    """Id of the stream, which a later one of its name does not share; None from an older node."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamInfo:
+    """A stream's settings, bounds and size."""
+
     name: str
     config: Mapping[str, int | str | bool]
     log_start_offset: int
     high_watermark: int
     bytes: int
+    """Size on each node's disk."""
     segments: int
     last_timestamp: int | None
+    """Timestamp of the newest record, ms since the epoch; None if there never was one."""
     id: str | None = None
-    """No other stream has it, of this name or another, in this cluster or another; None from an
-    older node.
-    """
+    """Id of the stream, unique across names and clusters; None from an older node."""
     partitions: Sequence[str] = ()
-    """Names of its partitions, each a stream, its own first; empty if it is the only one."""
+    """Names of the stream's partitions, each a stream, its own first; empty if it has only one."""
 
 
 receipt_from = Decoder(Receipt, renamed={"stream_id": "id"}, defaults={"durability": "quorum"})
@@ -97,7 +103,7 @@ def producer_from(shape: Any) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class StoredBatches:
-    """An answer of stored batches as they are; what else JSON says is in its headers."""
+    """A read's answer as stored batches; the page's other fields are in the HTTP headers."""
 
     headers: Mapping[str, str]
     body: bytes
@@ -112,7 +118,10 @@ class StoredBatches:
 def page_from(
     shape: Any, *, stream: str, limit: int | None = None, bytes_max: int | None = None
 ) -> Page:
-    """Return a page; of batches with more than `limit` records, or `bytes_max`, only so much."""
+    """Return a page, cutting stored batches at `limit` records or `bytes_max` unpacked bytes.
+
+    Raises MalformedAnswer.
+    """
     if isinstance(shape, StoredBatches):
         return _page_from_batches(shape, stream, limit, bytes_max)
     return _page_from(shape)

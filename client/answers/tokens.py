@@ -1,4 +1,4 @@
-"""Tokens as a node answers them."""
+"""Answers about access tokens."""
 
 from __future__ import annotations
 
@@ -10,16 +10,18 @@ from .decoding import Decoder, field_of, list_of, typed
 
 @dataclass(frozen=True, slots=True)
 class TokenInfo:
+    """An access token's rights and quota, without its secret."""
+
     name: str
     role: str
     """`read`, `write` or `admin`."""
     streams: list[str]
-    """Patterns of names, in which `*` stands for anything."""
+    """Patterns of the stream names that the token may use; `*` stands for anything."""
     groups: list[str]
     expires_at: int | None
-    """Ms since the epoch; None: never."""
+    """Expiry time, ms since the epoch; None: never."""
     bytes_per_s: int | None
-    """What it may use of each node; None: as much as it likes."""
+    """Quota at each node, like `requests_per_s`; None: unlimited."""
     requests_per_s: int | None
 
 

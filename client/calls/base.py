@@ -27,8 +27,8 @@ DEFAULT_TIMEOUT_S = 30.0
 
 
 class Calls:
-    """A client's way to the cluster, and what it has seen of it. Each part of `AsyncClient` is a
-    client by itself, which takes less time to import.
+    """A client's connections and session. Each subclass is one part of `AsyncClient`, and works as
+    a client by itself that takes less time to import.
     """
 
     def __init__(
@@ -39,9 +39,9 @@ class Calls:
         ca: str | PathLike[str] | None = None,
         timeout: float = DEFAULT_TIMEOUT_S,
     ) -> None:
-        """The arguments are those of `AsyncClient`."""
+        """Take the arguments of `AsyncClient`."""
         self._timeout = checked_timeout(timeout)
-        """Seconds that a call may take unless told otherwise."""
+        """Default time limit of a call, in seconds."""
         trust = None if ca is None else trust_in(ca)
         scheme = "http" if trust is None else "https"
         self._caller = ClusterCaller(Endpoints(urls, scheme), trust, checked_token(token))
@@ -58,25 +58,25 @@ class Calls:
         await self.close()
 
     async def close(self) -> None:
-        """End all calls that wait."""
+        """Close the connections, and end all waiting calls."""
         await self._caller.close()
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
-        """Return members, leader and progress as one node sees them; the leader if it is known."""
+        """Return members, leader and progress as one node sees them: the leader, if it is known."""
         call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
         info = await self._caller.call(call, self._attempts(timeout), cluster_from)
         self._caller.learn(info)
         return info
 
     def _attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:
-        """Return the attempts of one call, up to `timeout` (seconds) and `extra_s` from now."""
+        """Return the attempts of one call, whose deadline is `timeout` + `extra_s` from now."""
         seconds = self._timeout if timeout is None else checked_timeout(timeout)
         return Attempts(monotonic() + seconds + extra_s)
 
     def _freshness(
         self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
     ) -> dict[str, int | str | bytes | None]:
-        """Return the parameters that say how new a node has to be to answer a read.
+        """Return the query parameters that say how up to date a node must be to answer a read.
 
         `after` is a session token, by default this client's own.
         """
@@ -92,8 +92,9 @@ class Calls:
     async def _blamed(
         self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
     ) -> CuteError:
-        """Return why an append was too large: a record, if its stream takes none of that size, else
-        all of them together. `largest` has streams and sizes of their records.
+        """Return RecordTooLarge if one record exceeds its stream's limit, else `refusal`.
+
+        `largest` has pairs of a stream's name and the size of a record for it, in bytes.
         """
         for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
             call = Call("GET", wire.path_of("v1", "streams", stream))
@@ -113,7 +114,7 @@ class Calls:
 async def each_record(
     pages: AsyncGenerator[Page, None] | AsyncGenerator[SearchPage, None],
 ) -> AsyncGenerator[Record, None]:
-    """Yield the records of all pages; the pages end with it."""
+    """Yield the records of all pages; closing this generator closes `pages`."""
     async with aclosing(pages):
         async for page in pages:
             for record in page.records:

@@ -1,4 +1,4 @@
-"""The calls of a client that concern the cluster: members, leader, progress."""
+"""The calls that change the cluster's members and leader."""
 
 from __future__ import annotations
 
@@ -15,10 +15,11 @@ class ClusterCalls(Calls):
     """The part of `AsyncClient` that operators use."""
 
     async def found_cluster(self, without: list[str], *, timeout: float | None = None) -> str:
-        """Found a cluster although the nodes `without` are lost; return the first leader's id.
+        """Bootstrap a cluster without the lost nodes `without`; return the first leader's id.
 
-        Ask a node that waits for them. Raises MembershipConflict if one of them can be reached, or
-        any node has data; OutcomeUnknown if it goes on by itself.
+        Call it on a node that waits for them. Raises MembershipConflict if one of them is
+        reachable, or any node has data; OutcomeUnknown if the bootstrap is still running, and
+        continues.
         """
         body = wire.json_body({"without": checked_items("without", without, str)})
         path = wire.path_of("v1", "cluster", "found")
@@ -28,7 +29,7 @@ class ClusterCalls(Calls):
     async def transfer_leadership(
         self, node: str | None = None, *, timeout: float | None = None
     ) -> str:
-        """Hand leadership to `node`, or to whoever is best; return the new leader's id."""
+        """Hand leadership to `node`, or to the best candidate; return the new leader's id."""
         body = wire.json_body({} if node is None else {"node": node})
         call = Call(
             "POST",
@@ -42,12 +43,12 @@ class ClusterCalls(Calls):
     async def add_member(
         self, node: str, raft: str, role: str | None = None, *, timeout: float | None = None
     ) -> NodeInfo:
-        """Have `node`, whose Raft address is `raft`, take part as `voter` or `learner`.
+        """Add `node`, whose Raft address is `raft`, as a `voter` or a `learner`.
 
-        Returns once it does: a voter has to catch up first. The same call moves a node to another
-        address, and promotes or demotes it. Without a `role` a member keeps the one that it has,
-        and a new node becomes a voter. Raises MembershipConflict; OutcomeUnknown if it goes
-        on by itself.
+        Returns once the node has its role: a voter must catch up first. The same call moves a
+        member to another address, and promotes or demotes it. Without `role` a member keeps its
+        role, and a new node becomes a voter. Raises MembershipConflict; OutcomeUnknown if the
+        change is still running, and continues.
         """
         chosen = {} if role is None else {"role": role}
         body = wire.json_body({"id": node, "raft": raft, **chosen})
@@ -60,11 +61,11 @@ class ClusterCalls(Calls):
             raise settled(refusal, unanswered=attempts.unanswered) from None
 
     async def drain(self, node: str, *, timeout: float | None = None) -> str:
-        """Have `node` leave leading to others, also after restarts; return who leads."""
+        """Make `node` leave leadership to others, also after restarts; return the leader's id."""
         return await self._drain("PUT", node, timeout)
 
     async def undrain(self, node: str, *, timeout: float | None = None) -> str:
-        """Let `node` lead again, when its turn comes; return who leads."""
+        """Allow a drained `node` to lead again; return the current leader's id."""
         return await self._drain("DELETE", node, timeout)
 
     async def _drain(self, method: str, node: str, timeout: float | None) -> str:
@@ -73,13 +74,13 @@ class ClusterCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), leader_from)
 
     async def remove_member(self, node: str, *, timeout: float | None = None) -> None:
-        """Take `node` out of the cluster; the leader hands leadership over first."""
+        """Remove `node` from the cluster; if it leads, it hands leadership over first."""
         attempts = self._attempts(timeout)
         path = wire.path_of("v1", "cluster", "members", node)
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except Refused as error:
-            # As with streams: the repeat of a removal that was carried out finds nothing.
+            # The retry of a removal that was carried out finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
                 raise settled(error, unanswered=attempts.unanswered) from None

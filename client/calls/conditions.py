@@ -1,4 +1,4 @@
-"""The conditions of an append as they are sent."""
+"""The conditions of an append, in their wire form."""
 
 from __future__ import annotations
 
@@ -12,19 +12,19 @@ from .terms import is_mistakable, text_of
 
 
 class Conditions(NamedTuple):
-    """All of one append, as they are sent."""
+    """All conditions of one append: the expected offset, and the others as JSON."""
 
     if_offset: int | None
     packed: str | None
 
     @property
     def settled_by(self) -> int | None:
-        """An offset in the way that is larger is there for good: the append was not taken."""
+        """The `if_offset` for `retry.settled`: a conflict at a larger offset is permanent."""
         return -1 if self.if_offset is None and self.packed is not None else self.if_offset
 
     @property
     def shape(self) -> dict[str, object]:
-        """The member `if` of an append in a transaction; empty without any condition."""
+        """The field `if` of an append in a transaction; empty if there is no condition."""
         shape: dict[str, object] = json.loads(self.packed or "{}")
         return shape if self.if_offset is None else shape | {"offset": self.if_offset}
 
@@ -44,7 +44,7 @@ def conditions_of(if_offset: int | None, only_if: object) -> Conditions:
     shapes: dict[str, list[object]] = {}
     for kind, shape in map(_shape_of, listed):
         shapes.setdefault(kind, []).append(shape)
-    # One alone is sent as older nodes know it.
+    # A single condition is sent without a list, the only form that older nodes know.
     packed = {kind: of_kind if of_kind[1:] else of_kind[0] for kind, of_kind in shapes.items()}
     return Conditions(if_offset, json.dumps(packed))
 

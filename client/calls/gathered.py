@@ -1,4 +1,4 @@
-"""The records of one `read`, put together from as many pages as it takes. Pure, no I/O."""
+"""The records of one `read`, collected from as many pages as it takes. Pure, no I/O."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from ..record import Record
 from .read_options import PAGE_RECORDS, ReadOptions
 
 BYTES_MAX = 64 * 1024 * 1024
-"""Of the keys and values of a read that names no `limit`."""
+"""Limit of the bytes of keys and values that a read without `limit` collects."""
 
 
 class Gathered:
-    """`next` says which page to ask for, and is None once there are enough records."""
+    """A read in progress. `next` is the page to ask for, or None once there are enough records."""
 
     def __init__(self, asked: ReadOptions, *, is_limited: bool) -> None:
-        """`is_limited` tells whether the caller has named the limit."""
+        """`is_limited` tells whether the caller gave a `limit`."""
         self.records: list[Record] = []
         self.is_whole = False
-        """The range ends with these records."""
+        """True if the range ends with these records."""
         self.next: ReadOptions | None = replace(asked, limit=min(asked.limit, PAGE_RECORDS))
         self._asked = asked
         self._is_limited = is_limited
         self._size = 0
 
     def take(self, page: Page) -> None:
-        """Take the records of the page asked for."""
+        """Add the records of the page that `next` asked for."""
         asked = self._asked
         self.records += page.records
         self.is_whole = _ends(page, asked)
@@ -52,7 +52,7 @@ class Gathered:
 
 
 def _ends(page: Page, asked: ReadOptions) -> bool:
-    """Tell whether nothing of the range lies behind the page."""
+    """Tell whether the page reaches the end of the range."""
     if asked.order == "desc":
         return page.next_offset <= max(asked.until or 0, page.log_start_offset)
     end = page.high_watermark if asked.until is None else min(asked.until, page.high_watermark)

@@ -1,4 +1,4 @@
-"""The calls of a client that concern consumer groups and transactions."""
+"""The calls for consumer groups, leases and transactions."""
 
 from __future__ import annotations
 
@@ -45,15 +45,15 @@ LEASE_TTL_MS = 30_000
 T = TypeVar("T")
 
 LIST_S = 10.0
-"""More time for a node to list all groups: there may be a hundred thousand."""
+"""Extra wait for the list of all groups: there may be a hundred thousand."""
 
 
 class GroupCalls(TermCalls):
-    """The part of `AsyncClient` that groups use."""
+    """The part of `AsyncClient` for consumer groups and transactions."""
 
     @cached_property
     def member(self) -> str:
-        """Who holds the leases of this client; drawn, so that no two clients are the same."""
+        """This client's default name as a lease holder; random, so that no two clients share it."""
         return secrets.token_hex(8)
 
     # --- offsets
@@ -68,12 +68,13 @@ class GroupCalls(TermCalls):
         stream_id: str | None = None,
         timeout: float | None = None,
     ) -> CommitReceipt:
-        """Note that `group` has done everything below `offset`; twice is as good as once.
+        """Record that `group` has processed all records below `offset`. Idempotent.
 
-        Under a lease no late copy of an older commit can undo this one. Without one, `stream_id`
-        says in which stream these records were. Raises LeaseLost if the lease is another's, or
-        without one if somebody holds it; ConditionFailed for going back under a lease;
-        BeyondHighWatermark; UnknownStream, also if the stream is another one than `stream_id`.
+        Under a `lease`, a delayed copy of an older commit cannot undo this one. Without one,
+        `stream_id` guards against a later stream of the same name. Raises LeaseLost if another
+        member holds the lease, whether or not one is passed; ConditionFailed for moving backwards
+        under a lease; BeyondHighWatermark; UnknownStream, also if the stream's id is not
+        `stream_id`.
         """
         body: dict[str, object] = {"offset": checked_count("offset", offset)}
         number = _lease_number(lease)
@@ -96,7 +97,7 @@ class GroupCalls(TermCalls):
         consistency: str = "linearizable",
         timeout: float | None = None,
     ) -> int | None:
-        """Return what `group` has committed; None if nothing yet. Raises UnknownStream."""
+        """Return `group`'s committed offset, or None if it has none. Raises UnknownStream."""
         checked_choice("consistency", consistency, ("local", "linearizable"))
         call = Call(
             "GET",
@@ -121,12 +122,12 @@ class GroupCalls(TermCalls):
         hold_ms: int = 0,
         timeout: float | None = None,
     ) -> Lease:
-        """Take the lease on `group`'s offset in `stream`, or renew it for `ttl_ms` from now.
+        """Take or renew the exclusive right to commit `group`'s offset in `stream`, for `ttl_ms`.
 
-        `member` says who asks, by default this client; one name is one holder, so no two processes
-        may share it. With `hold_ms` (60,000 at most) the answer comes so much later, and if this
-        process dies meanwhile, the lease ends at once. Raises LeaseLost while somebody else holds
-        it (`facts` says for how long).
+        `member` names the holder, by default this client; no two processes may share a name. With
+        `hold_ms` (60,000 at most) the node delays its answer that long, and ends the lease at once
+        if this process dies meanwhile. Raises LeaseLost while another member holds the lease
+        (`facts` says for how long).
         """
         body = {
             "member": self.member if member is None else checked_member(member),
@@ -139,7 +140,7 @@ class GroupCalls(TermCalls):
         return replace(lease, cluster=self._caller.session.cluster)
 
     async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
-        """Give the lease back at once; fine if it has ended. LeaseLost if somebody else has it."""
+        """End a lease now; fine if it has ended. Raises LeaseLost if another member holds it."""
         if not isinstance(lease, Lease):
             raise TypeError(f"lease: a Lease is wanted, not {type(lease).__name__}")
         path = _path_of(lease.group, lease.stream, "lease")
@@ -160,14 +161,14 @@ class GroupCalls(TermCalls):
         return await self._caller.call(call, self._attempts(timeout), group_from)
 
     async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
-        """Forget a group and its offsets. Raises UnknownGroup; LeaseLost while it is leased."""
+        """Delete a group and its offsets. Raises UnknownGroup; LeaseLost while it has a lease."""
         attempts = self._attempts(timeout)
         path = wire.path_of("v1", "groups", checked_group(name))
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownGroup:
-            # The repeat of a deletion that was carried out finds nothing any more.
+            # The retry of a deletion that was carried out finds nothing.
             if not attempts.unanswered:
                 raise
 
@@ -182,12 +183,12 @@ class GroupCalls(TermCalls):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> TxReceipt:
-        """Do all of it, exactly once, or nothing.
+        """Carry out appends, offset commits and job completions atomically, exactly once.
 
-        Without `idempotency_key` one is drawn for this call; with one, repeats by other processes
-        get the first receipts, too. What is raised says which part is to blame: `facts["part"]` is
-        `appends`, `commits` or `jobs`, `facts["part_index"]` its place there. ConditionFailed,
-        LeaseLost, UnknownStream, BeyondHighWatermark, IdempotencyConflict …
+        `idempotency_key` is random by default; with your own, repeats by other processes get the
+        first receipts too. Raises ConditionFailed, LeaseLost, UnknownStream, BeyondHighWatermark,
+        IdempotencyConflict and others. The error names the part that failed: `facts["part"]` is
+        `appends`, `commits` or `jobs`, and `facts["part_index"]` its position in that list.
         """
         key = secrets.token_hex(16) if idempotency_key is None else checked_key(idempotency_key)
         appends = checked_items("appends", appends, TxAppend)
@@ -238,7 +239,7 @@ class GroupCalls(TermCalls):
         *,
         hold_ms: int = 0,
     ) -> T:
-        """Carry out what may be repeated, in `cluster` alone if it is given."""
+        """Make an idempotent write; if `cluster` is given, only that cluster may carry it out."""
         attempts = self._attempts(timeout, hold_ms / 1000)
         attempts.cluster = cluster
         call = Call(
@@ -281,7 +282,7 @@ def _packed(append: TxAppend) -> bytes:
 
 
 def _largest(append: TxAppend) -> int:
-    """Return how many bytes the largest key and value have."""
+    """Return the size of the largest record, key and value together, in bytes."""
     records = records_of(append.records)
     return max(len(record.key or b"") + len(record.value or b"") for record in records)
 
@@ -314,13 +315,13 @@ def _settled(
     *,
     unanswered: bool,
 ) -> CuteError:
-    """Return what `refusal` means for a transaction of which an attempt may be `unanswered`.
+    """Return the error to raise for a refused transaction that may have an `unanswered` attempt.
 
-    Had that attempt been carried out, its key would have answered the receipts. It may still be
-    carried out later, unless what refused this one can never change.
+    Had that attempt been carried out, the idempotency key would have returned its receipts. It may
+    still be carried out later, unless the cause of the refusal is permanent.
     """
     if refusal.facts.get("part") == "jobs":
-        return refusal  # a record that was lost does not come back under its lease
+        return refusal  # a lost job never comes back under the same lease
     at = refusal.facts.get("part_index")
     parts: Sequence[TxAppend | TxCommit] = appends
     if refusal.facts.get("part") == "commits":

@@ -1,4 +1,4 @@
-"""The calls of a client that concern secondary indexes: definitions, searches, keys."""
+"""The calls that define and search secondary indexes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ KINDS = ("btree", "bloom")
 
 
 class IndexCalls(TermCalls):
-    """The part of `AsyncClient` that indexes use."""
+    """The part of `AsyncClient` for secondary indexes."""
 
     async def create_index(
         self,
@@ -40,11 +40,12 @@ class IndexCalls(TermCalls):
         replace: bool = False,
         timeout: float | None = None,
     ) -> IndexInfo:
-        """Give a stream an index on `key`, `header:NAME` or `value:/json/pointer`.
+        """Create a secondary index on `key`, `header:NAME` or `value:/json/pointer`.
 
-        Fine if it is there already. One of that name on something else is built anew if told to
-        `replace` it, else InvalidRequest: conditions may rely on it. Appends go on, and searches
-        are right from now on. Raises UnknownStream.
+        Succeeds if the same index exists. Appends continue while it is built, and searches are
+        right from the start. An index of this name with another definition is rebuilt only with
+        `replace`, since conditions may rely on it; without, InvalidRequest is raised. Raises
+        UnknownStream.
         """
         checked_choice("kind", kind, KINDS)
         body = wire.json_body({"kind": kind, "on": on})
@@ -56,27 +57,27 @@ class IndexCalls(TermCalls):
             except InvalidRequest as refusal:
                 if refusal.facts.get("field") != "replace":
                     raise
-                # An older node does it unasked.
+                # An older node does not know the parameter, and always replaces.
         return await self._caller.call(call, self._attempts(timeout), index_from)
 
     async def drop_index(self, stream: str, name: str, *, timeout: float | None = None) -> None:
-        """Remove an index; the records stay. Raises UnknownStream, UnknownIndex."""
+        """Remove a secondary index; the records stay. Raises UnknownStream, UnknownIndex."""
         attempts = self._attempts(timeout)
         call = Call("DELETE", index_path(stream, name), writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownIndex:
-            # The repeat of a removal that was carried out finds nothing any more.
+            # The retry of a removal that was carried out finds nothing.
             if not attempts.unanswered:
                 raise
 
     async def index(self, stream: str, name: str, *, timeout: float | None = None) -> IndexInfo:
-        """Return an index and how far it is built. Raises UnknownStream, UnknownIndex."""
+        """Return a secondary index with its build progress. Raises UnknownStream, UnknownIndex."""
         call = Call("GET", index_path(stream, name), query=self._freshness())
         return await self._caller.call(call, self._attempts(timeout), index_from)
 
     async def indexes(self, stream: str, *, timeout: float | None = None) -> list[IndexInfo]:
-        """Return all indexes of a stream. Raises UnknownStream."""
+        """Return all secondary indexes of a stream. Raises UnknownStream."""
         path = wire.path_of("v1", "streams", checked_stream(stream), "indexes")
         call = Call("GET", path, query=self._freshness())
         return await self._caller.call(call, self._attempts(timeout), indexes_from)
@@ -98,7 +99,7 @@ class IndexCalls(TermCalls):
         after: int | None = None,
         timeout: float | None = None,
     ) -> AsyncGenerator[SearchPage, None]:
-        """Yield the pages of a search; `search_page` tells what the terms mean."""
+        """Yield all pages of a search; the arguments are as in `search_page`."""
         checked_choice("consistency", consistency, CONSISTENCIES)
         checked_choice("order", order, ORDERS)
         query: dict[str, int | str | bytes | None] = {
@@ -121,21 +122,23 @@ class IndexCalls(TermCalls):
 
     @takes_as(search_pages)
     async def search_page(self, *args: Any, **terms: Any) -> SearchPage:
-        """Return some records whose value is `eq`, or in `[ge, lt)`, or begins with `prefix`.
+        """Return a page of records whose indexed value is `eq`, in `[ge, lt)`, or has `prefix`.
 
-        A str is a text, an int a number: "4711" finds no 4711 in JSON, nor the other way round.
-        With `eq` they come by offset, oldest or (`desc`) newest first, else by value. A page may be
-        short, even empty, and have a cursor. A bloom index takes `eq` alone. Raises UnknownStream,
-        UnknownIndex, InvalidRequest, or Unavailable while an index is being built whose order would
-        need a look at too many records.
+        A str matches text and an int a number: "4711" does not find the JSON number 4711, nor the
+        reverse. With `eq` records come by offset, oldest first or, with `order` "desc", newest
+        first; otherwise by value. A page may be short, even empty, and still have a cursor. A bloom
+        index takes only `eq`.
+
+        Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
+        still being built and the order asked for would need a scan of too many records.
         """
         async with aclosing(self.search_pages(*args, **terms)) as pages:
             return await anext(pages)
 
     @takes_as(search_pages)
     def search(self, *args: Any, **terms: Any) -> AsyncGenerator[Record, None]:
-        """Yield all records that the index finds, `limit` of them from a call.
+        """Yield all records that a search finds, fetching `limit` of them per request.
 
-        `search_page` tells what the terms mean.
+        The arguments are as in `search_page`.
         """
         return each_record(self.search_pages(*args, **terms))

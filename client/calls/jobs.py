@@ -1,4 +1,4 @@
-"""The calls of a client that look after workers."""
+"""The calls that list jobs and resend dead letters."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PAGE_JOBS = 1_000
 
 
 class JobCalls(Calls):
-    """The part of `AsyncClient` that looks after workers."""
+    """The part of `AsyncClient` that inspects the jobs of workers."""
 
     async def jobs(
         self,
@@ -26,11 +26,11 @@ class JobCalls(Calls):
         limit: int | None = None,
         timeout: float | None = None,
     ) -> list[JobInfo]:
-        """Return the records from `offset` on that workers of `group` have not done, or the first
-        `limit` of them.
+        """Return the unfinished jobs of `group` from `offset` on, at most `limit` of them.
 
-        That is: taken, delayed, or behind another one of their key. Records further on that nobody
-        has looked at yet are left out. Raises UnknownGroup, UnknownStream.
+        These are jobs that are free, taken, delayed, or blocked by an earlier one with the same
+        key. Records that no worker has reached yet are left out. Raises UnknownGroup,
+        UnknownStream.
         """
         names = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
         path, attempts = wire.path_of("v1", *names), self._attempts(timeout)
@@ -48,11 +48,11 @@ class JobCalls(Calls):
         return found
 
     async def resend(self, stream: str, offset: int, *, timeout: float | None = None) -> Receipt:
-        """Send the dead letter at `offset` of `stream` again: append its record, with its key and
-        its own headers, to the stream that it came from; return where it is there.
+        """Append the dead letter at `offset` of `stream` to the stream that it came from, with its
+        key and its original headers; return the receipt.
 
-        The letter stays. The same again appends nothing, and returns the first receipt with
-        `duplicate` set. Raises InvalidRequest if that record is no dead letter, UnknownStream,
+        The dead letter stays. A repeat appends nothing, and returns the first receipt with
+        `duplicate` set. Raises InvalidRequest if the record is no dead letter, UnknownStream,
         OffsetTrimmed, BeyondHighWatermark.
         """
         body = wire.json_body({"offset": checked_count("offset", offset)})

@@ -1,4 +1,4 @@
-"""What a read asks for, checked before it is sent."""
+"""The options of a read, checked before it is sent."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PAGE_RECORDS = 5000
 
 @dataclass(frozen=True, slots=True)
 class ReadOptions:
-    """Raises TypeError or ValueError, naming the option."""
+    """The arguments of `read_page`. Raises TypeError or ValueError that names the option."""
 
     offset: int | None = None
     limit: int = 500
@@ -59,7 +59,7 @@ class ReadOptions:
 
     @property
     def fits_address(self) -> bool:
-        """Tell whether an address may hold the key: older nodes take it for text there."""
+        """True if the key may go in the URL, where older nodes take it for UTF-8 text."""
         try:
             (self.key_bytes or b"").decode()
         except UnicodeDecodeError:
@@ -68,7 +68,7 @@ class ReadOptions:
 
     @property
     def takes_batches(self) -> bool:
-        """Can stored batches answer this, without the node looking into them?"""
+        """True if stored batches can answer the read without the node unpacking them."""
         return self.key is None and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:

@@ -1,4 +1,4 @@
-"""The calls of a client that read records by offset or time."""
+"""The calls that read records by offset, time or key."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _log = logging.getLogger(__name__)
 
 PAGE_BYTES = 4 * 1024 * 1024
 BATCHES_FROM_RECORDS = 500
-"""From this limit on a read asks for whole stored batches; fewer records are cheaper one by one."""
+"""Smallest `limit` that asks for whole stored batches; fewer records are cheaper one by one."""
 _TOLD_MAX = 100
 _told: set[str] = set()
-"""Streams of which the log has said that a read left some records."""
+"""Streams for which the warning about a truncated read has been logged."""
 
 
 class ReadCalls(Calls):
@@ -61,18 +61,22 @@ class ReadCalls(Calls):
         stream_id: str | None = None,
         timeout: float | None = None,
     ) -> Page:
-        """Return records together with where to read on and how far the stream reaches.
+        """Return one page of records, with the offset of the next page and the stream's bounds.
 
-        `offset` None is the oldest kept record, a negative one counts from the end. `timestamp`
-        begins at the first record at or after a time: ms since the epoch, a datetime that has a
-        time zone, or a text such as "-10m" or "2026-01-31T12:00Z". `until` is exclusive. `order`
-        "desc" turns the range around: the records of [until, offset), or those from `timestamp` on,
-        the newest first. `max_bytes` is how much a node looks at, 1 MiB unless told otherwise.
-        `wait_ms` waits for the first record. `consistency` is local, bounded (with `max_lag_ms`) or
-        linearizable. `after` is a session token, by default this session's own. `stream_id`, from
-        an earlier page or receipt, says which stream is meant if another one has its name by now.
-        Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, SessionLost if the log never
-        reached `after`, or Unavailable.
+        `offset` is the first offset: None for the oldest kept record, negative to count from the
+        end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
+        datetime with a time zone, or a text such as "-10m" or "2026-01-31T12:00Z". `until` is
+        exclusive. `order` "desc" returns the newest first: the records of [until, offset), or those
+        from `timestamp` on. `max_bytes` limits what the node scans, 1 MiB by default. `wait_ms`
+        waits for a first record.
+
+        `consistency` is "local", "bounded" (with `max_lag_ms`) or "linearizable". `after` is a Raft
+        index that the node must have applied, by default this client's `session_token`.
+        `stream_id`, from an earlier page or receipt, guards against a later stream of the same
+        name.
+
+        Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, Unavailable; SessionLost if the
+        log never reached `after`.
         """
         options = ReadOptions(
             offset=offset,
@@ -100,12 +104,12 @@ class ReadCalls(Calls):
         timeout: float | None = None,
         **options: Any,
     ) -> list[Record]:
-        """Return `limit` records, fewer only where the range ends; none if there is nothing yet.
+        """Return `limit` records, or fewer if the range ends first; an empty list if it has none.
 
-        Without `limit` these are the first 500, of 64 MiB at most: the log says so if there may be
-        more, once for each stream, and `read_iter` yields them all. With `max_bytes` they are what
-        a node finds in so many bytes, at least one. `read_page` tells what the other options mean.
-        Raises Unavailable if `timeout` is too short for so many.
+        Without `limit` it returns the first 500, of 64 MiB at most, and logs a warning, once for
+        each stream, if there may be more; `read_iter` yields them all. With `max_bytes` it returns
+        the records that a node finds in that many bytes, at least one. The other options are as in
+        `read_page`. Raises Unavailable if `timeout` is too short for that many records.
         """
         is_limited = "limit" in options
         asked = ReadOptions(offset=offset, **options)
@@ -133,7 +137,7 @@ class ReadCalls(Calls):
             if wanted.wait_ms:
                 wanted = replace(wanted, wait_ms=max(0, ceil(1000 * wait_s)))
             try:
-                # The last page is not begun in vain.
+                # Even the last page gets a second, so that it is not requested in vain.
                 page = await self._page(
                     stream, wanted, max(left_s, min(seconds, 1.0)), is_exact=True
                 )
@@ -143,7 +147,7 @@ class ReadCalls(Calls):
                 if asked.order == "desc":
                     gathered.is_whole = True
                     return gathered
-                gathered = Gathered(asked, is_limited=is_limited)  # from where it begins by now
+                gathered = Gathered(asked, is_limited=is_limited)  # restart at the new log start
             else:
                 gathered.take(page)
         return gathered
@@ -164,9 +168,9 @@ class ReadCalls(Calls):
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of `[start, stop)`, of about `page_records` each.
 
-        Without `stop` up to the high watermark as the first page tells it. Raises UnknownStream if
-        the stream is deleted meanwhile, also if another one gets its name. With `order` "desc" the
-        newest records come first. `read_page` tells what the other options mean.
+        `stop` defaults to the high watermark at the time of the first page. With `order` "desc" the
+        newest records come first. The other options are as in `read_page`. Raises UnknownStream if
+        the stream is deleted meanwhile, also if another one takes its name.
         """
         if start is not None:
             checked_offset("start", start)
@@ -185,10 +189,7 @@ class ReadCalls(Calls):
 
     @takes_as(read_pages)
     def read_iter(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
-        """Yield the records of `[start, stop)`, page by page.
-
-        `read_pages` tells what the options mean.
-        """
+        """Yield the records of `[start, stop)`; the options are as in `read_pages`."""
         return each_record(self.read_pages(*args, **options))
 
     async def get(
@@ -202,10 +203,10 @@ class ReadCalls(Calls):
         after: int | None = None,
         timeout: float | None = None,
     ) -> Record:
-        """Return the newest record of a key, at or below offset `as_of`.
+        """Return the newest record of a key, at or below offset `as_of` if that is given.
 
-        Raises UnknownKey, also if that record is a tombstone; UnknownStream, OffsetTrimmed. Fast
-        with a btree index on key.
+        A btree index on `key` makes this fast. Raises UnknownKey, also if that record is a
+        tombstone; UnknownStream, OffsetTrimmed.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
@@ -220,6 +221,7 @@ class ReadCalls(Calls):
         if len(quoted) <= wire.ADDRESS_BYTES_MAX // 2:
             call = Call("GET", f"{path}/{quoted}", query=query)
             return await self._caller.call(call, self._attempts(timeout), wire.record_from)
+        # The key is too long for a URL: read backwards, which can send it in a body.
         options = ReadOptions(
             key=key,
             order="desc",
@@ -240,7 +242,7 @@ class ReadCalls(Calls):
     async def offset_at(
         self, stream: str, timestamp: int | str | datetime, *, timeout: float | None = None
     ) -> int:
-        """Return the offset of the first record at or after a time, else the end."""
+        """Return the offset of the first record at or after a time, else the high watermark."""
         since = moment_ms("timestamp", timestamp, parse_place)
         options = ReadOptions(timestamp=since, order="desc")
         return (await self._by_offsets(stream, options, timeout)).until or 0
@@ -248,7 +250,7 @@ class ReadCalls(Calls):
     async def _by_offsets(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> ReadOptions:
-        """Return the same range; if it is read downward to a time, to the offset there."""
+        """Return `options`, with the `timestamp` of a descending read turned into offsets."""
         if options.timestamp is None or options.order == "asc":
             return options
         first, page = await self._beginning(stream, options, None, timeout)
@@ -263,8 +265,8 @@ class ReadCalls(Calls):
     async def _beginning(
         self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
     ) -> tuple[int, Page]:
-        """Return where a range begins whose `start` counts from the end, or which has a time; and
-        the page that says so.
+        """Return the first offset of a range that starts at a time or at a negative `start`, and
+        the page that showed it.
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
         page = await self._page(stream, first, timeout, is_exact=True)
@@ -314,7 +316,7 @@ class ReadCalls(Calls):
             wanted = replace(options, offset=offset, until=stop)
             page = await self._page(stream, wanted, timeout, is_exact=False)
             stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
-            # Without what has been committed since the end was looked up.
+            # Leave out what was committed after `stop` was fixed.
             yield _cut(page, 0, stop)
             if page.next_offset >= stop or (not page.records and page.next_offset == offset):
                 return
@@ -347,7 +349,7 @@ class ReadCalls(Calls):
             except OffsetTrimmed:
                 if offset == stop:
                     raise
-                return  # what was left was removed meanwhile
+                return  # the rest of the range was trimmed meanwhile
             yield _cut(page, low, page.high_watermark)
             if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == offset:
                 return
@@ -355,7 +357,7 @@ class ReadCalls(Calls):
 
 
 def _of_key(page: Page, options: ReadOptions) -> Page:
-    """Return what a node would have found of the key."""
+    """Filter a page by key, for an older node that cannot take this key in a request."""
     found = [record for record in page.records if record.key == options.key_bytes]
     if len(found) <= options.limit:
         return replace(page, records=found)
@@ -376,7 +378,7 @@ def _tell_of_more(stream: str, count: int) -> None:
 
 
 def _cut(page: Page, start: int, stop: int) -> Page:
-    """Return `page` without what is not of [start, stop)."""
+    """Return `page` without the records outside [start, stop)."""
     ends = [record.offset or 0 for record in (*page.records[:1], *page.records[-1:])]
     if all(start <= offset < stop for offset in ends):
         return page

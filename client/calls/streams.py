@@ -1,4 +1,4 @@
-"""The calls of a client that concern streams as a whole."""
+"""The calls that create, describe, alter and delete streams."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from .base import Calls
 
 
 class StreamCalls(Calls):
-    """The part of `AsyncClient` that makes, alters and removes streams."""
+    """The part of `AsyncClient` that manages streams."""
 
     async def create_stream(
         self,
@@ -24,10 +24,11 @@ class StreamCalls(Calls):
         partitions: int | None = None,
         timeout: float | None = None,
     ) -> StreamInfo:
-        """Create a stream; fine if it exists, and each setting is what it is now or was when the
-        stream was made. Else StreamExists, whose `differs` says which are not.
+        """Create a stream, or return the existing one if its settings agree with `config`.
 
-        `partitions` says how many Kafka's clients share out among consumers, up to 1,000.
+        A setting agrees if the stream has that value now or had it at creation. `partitions` (1,000
+        at most) is the number of partitions that Kafka's clients share out among consumers. Raises
+        StreamExists, whose `differs` has the settings that disagree.
         """
         shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
         if partitions is not None:
@@ -48,11 +49,12 @@ class StreamCalls(Calls):
     async def partition(
         self, stream: str, key: bytes | str, *, timeout: float | None = None
     ) -> str:
-        """Return the name of the partition of `stream` into which Kafka's clients put a key.
+        """Return the name of the partition of `stream` to which Kafka's clients send `key`.
 
-        Whoever appends there, too, keeps the order of the key's records. Java's clients, aiokafka
-        and kafka-python choose it so, confluent-kafka with `partitioner=murmur2_random`. A stream
-        without partitions is its own. Raises UnknownStream.
+        Append there to keep the order of that key's records. Java's clients, aiokafka and
+        kafka-python choose this partition, and confluent-kafka does with
+        `partitioner=murmur2_random`. For a stream without partitions the result is `stream`. Raises
+        UnknownStream.
         """
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
@@ -72,9 +74,10 @@ class StreamCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
 
     async def trim(self, stream: str, before: int, *, timeout: float | None = None) -> int:
-        """Remove the records below `before`, for ever; return the log start offset.
+        """Permanently remove the records below `before`; return the new log start offset.
 
-        That is larger if more was removed already. Raises UnknownStream, BeyondHighWatermark.
+        The result is larger than `before` if more was removed already. Raises UnknownStream,
+        BeyondHighWatermark.
         """
         body = wire.json_body({"before": checked_count("before", before)})
         path = wire.path_of("v1", "streams", checked_stream(stream), "trim")
@@ -88,7 +91,7 @@ class StreamCalls(Calls):
             call = Call("DELETE", _stream_path(name), writes=True)
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownStream:
-            # The repeat of a deletion that was carried out finds nothing any more.
+            # The retry of a deletion that was carried out finds nothing.
             if not attempts.unanswered:
                 raise
 

@@ -1,9 +1,9 @@
-"""Values that a search or a condition looks for, as nodes take them.
+"""Search terms, the values that a search or a `NoMatch` looks for, in their wire form.
 
-A node takes a term for the text that it is. Only on a `value:` index, where there are numbers, too,
-JSON is what it says: 4711 the number, "4711" in quotes the text. So a text that would pass for a
-number, true, false or null is sent with its type. Earlier builds know no types: while a node may
-run one, the index is looked up, and such a text is sent in quotes if it is on a `value:`.
+A node takes a term as text. Only on a `value:` index, which also holds numbers, it parses the term
+as JSON: 4711 is the number, "4711" in quotes the text. So a text that would pass for a number,
+true, false or null is sent with its type. Older builds know no types: while a node may run one, the
+client looks the secondary index up, and quotes such a text if the index is on a `value:`.
 """
 
 from __future__ import annotations
@@ -24,25 +24,26 @@ from ..transport.call import Call
 from .base import Calls
 
 Term: TypeAlias = bytes | str | float | bool
-"""A str, or bytes, is a text; on a `value:` index '"5"', in quotes, is the text 5, too."""
+"""A search term. A str or bytes is text; on a `value:` index '"5"', in quotes, is the text 5 too.
+"""
 
 TYPES_LEVEL = 6
-"""The feature level from which on all nodes take the `type` of a term."""
+"""Lowest feature level at which all nodes accept the `type` of a term."""
 
 
 class TypedTerm(str):
-    """A term as people type it: on a `value:` index 4711 is a number."""
+    """A term as typed on a command line, sent as it is: on a `value:` index 4711 is a number."""
 
     __slots__ = ()
 
 
 class TermCalls(Calls):
-    """The part of `AsyncClient` that says what is looked for."""
+    """The part of `AsyncClient` that encodes search terms for the cluster's feature level."""
 
     async def _terms(
         self, stream: str, index: str, terms: Mapping[str, Term | None], timeout: float | None
     ) -> dict[str, bytes | str | None]:
-        """Return terms as nodes take them, and their `type` if that is to be said.
+        """Return terms as query parameters, with their `type` if it is needed and understood.
 
         Raises TypeError, ValueError, UnknownIndex.
         """
@@ -59,7 +60,7 @@ class TermCalls(Calls):
     async def _worded(
         self, stream: str, only_if: Condition | Sequence[Condition], timeout: float | None
     ) -> Sequence[Condition]:
-        """Return conditions whose terms all nodes take for what they are."""
+        """Return the conditions, with terms quoted where an older node would mistake their type."""
         listed = only_if if isinstance(only_if, Sequence) else [only_if]
         worded = list(listed)
         for at, each in enumerate(listed):
@@ -99,7 +100,7 @@ def text_of(name: str, term: object) -> bytes | str | None:
 
 
 def is_mistakable(term: object) -> bool:
-    """Tell whether a text says something else in JSON."""
+    """Tell whether a text would parse as a JSON number, boolean or null."""
     if not isinstance(term, bytes | str) or isinstance(term, TypedTerm):
         return False
     try:

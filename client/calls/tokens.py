@@ -1,4 +1,4 @@
-"""The calls of a client that concern tokens; only admins may make them."""
+"""The calls that manage access tokens; they need the role `admin`."""
 
 from __future__ import annotations
 
@@ -25,10 +25,11 @@ class TokenCalls(Calls):
         requests_per_s: int | None = None,
         timeout: float | None = None,
     ) -> str:
-        """Return a new token, which is shown this once.
+        """Create an access token and return its secret, which cannot be retrieved later.
 
-        `role` is `read`, `write` or `admin`; `streams` and `groups` are patterns of names, or one
-        alone, in which `*` stands for anything. OutcomeUnknown: revoke it, and make another one.
+        `role` is `read`, `write` or `admin`. `streams` and `groups` are each a name pattern or a
+        list of them; `*` stands for anything. After OutcomeUnknown, revoke the token and create it
+        again.
         """
         if expires_in_ms is not None:
             checked_count("expires_in_ms", expires_in_ms, least=1)
@@ -51,17 +52,17 @@ class TokenCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), secret_from)
 
     async def tokens(self, *, timeout: float | None = None) -> list[TokenInfo]:
-        """Return what there is to know of all tokens but themselves."""
+        """Return all access tokens, without their secrets."""
         call = Call("GET", wire.path_of("v1", "tokens"), query={"after": None})
         return await self._caller.call(call, self._attempts(timeout), tokens_from)
 
     async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:
-        """End a token: within a second no node takes it any more."""
+        """Revoke an access token: within a second no node accepts it."""
         attempts = self._attempts(timeout)
         call = Call("DELETE", wire.path_of("v1", "tokens", name), writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except Refused as error:
-            # As with streams: the repeat of what was carried out finds nothing.
+            # The retry of a revocation that was carried out finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
                 raise

@@ -1,1 +1,1 @@
-"""One member of a group at a time, for the records of a stream in order."""
+"""Consumers: one member of a group at a time reads a stream in order."""

@@ -1,4 +1,4 @@
-"""A consumer: the records of a stream for one member of a group, and what it has done of them."""
+"""A consumer: it reads a stream under its group's lease, and commits its progress."""
 
 from __future__ import annotations
 
@@ -20,22 +20,23 @@ from .held_lease import LOOK_S, HeldLease
 _log = logging.getLogger(__name__)
 
 COMMIT_EVERY_S = 0.1
-"""So much is done again after a crash, at most, beside the record in hand."""
+"""Interval of commits: the most work that is repeated after a crash, besides the current record."""
 LEAVING_S = 10.0
-"""How long leaving the block may take to commit."""
+"""Time limit of the last commit, when the block is left."""
 
 
 class Consumer:
-    """One member of a group at a time gets the records of a stream, in order.
+    """A stream's records in order, for one member of a group at a time.
 
-    Entering `async with` waits until no other member has the group's lease; a newcomer of the same
-    `member` name takes it from the older one. Asking for the next record says that this one is
-    done. That is committed ten times a second, and on leaving, so after a crash the last records
-    come again; what `transact` appends is there exactly once. It outlives every failover.
+    Entering `async with` waits until no other member holds the group's lease; a new consumer with
+    the same `member` name takes it from the older one. Asking for the next record marks the current
+    one as done. Progress is committed ten times a second and on leaving, so after a crash the last
+    records come again; records appended with `transact` are written exactly once. A consumer
+    survives every failover.
 
-    The loop raises LeaseLost when another member goes on in its place, Gap when records were
-    removed before they were reached, UnknownStream when the stream was deleted; if it was made
-    again, its `replaced_by` says so.
+    The loop raises LeaseLost if another member has taken over, Gap if records were removed before
+    they were read, and UnknownStream if the stream was deleted (with `replaced_by` if it was
+    created again).
     """
 
     def __init__(
@@ -46,7 +47,7 @@ class Consumer:
         stream: str,
         member: str | None,
     ) -> None:
-        """`follow` yields the stream's pages from where the group is."""
+        """`follow` yields the stream's pages from the lease's offset on."""
         self._log = log
         self._follow = follow
         self._group = group
@@ -58,12 +59,12 @@ class Consumer:
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
         self._done: int | None = None
-        """Everything below it is done; None: nothing yet."""
+        """Offset below which all records are done; None if there is none yet."""
         self._committed: int | None = None
         self._upkeep: list[asyncio.Task[Any]] = []
-        """They end only by failing."""
+        """The tasks that renew the lease and commit; they end only by failing."""
         self.is_stopped = False
-        """Nobody wants more records."""
+        """True once `stop` was called."""
 
     async def __aenter__(self) -> Self:
         self._lease = lease = await self._held.take()
@@ -91,7 +92,7 @@ class Consumer:
                 await self._pages.aclose()
                 await self._commit(LEAVING_S)
             finally:
-                await _end(keeping)  # not before: a commit may take as long as a lease
+                await _end(keeping)  # last: a commit may take as long as the lease lasts
             await self._log.release_lease(self._lease, timeout=LEAVING_S)
         except CuteError as failure:
             if error is None:
@@ -108,7 +109,7 @@ class Consumer:
         return record
 
     def take(self) -> Record | None:
-        """Note that the record in hand is done, and return the next one if it has come already."""
+        """Mark the current record as done; return the next one, or None if it has not arrived."""
         if self._in_hand is not None:
             self._done = _behind(self._in_hand)
             self._in_hand = None
@@ -120,18 +121,18 @@ class Consumer:
         return self._in_hand
 
     async def fetch(self) -> bool:
-        """Wait until there are more records; return False once nobody wants them any more."""
+        """Wait for more records; return False once the consumer is stopped."""
         if self.is_stopped:
             return False
         if not self._upkeep:
             raise ClientUnusable("a consumer works in its block: with log.consume(…) as records")
         if self._unread:
-            # This process slept for longer than its lease: that is renewed, or lost.
+            # This process slept past its lease: wait until the lease is renewed or lost.
             await asyncio.wait(self._upkeep, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
             return not self.is_stopped
         if self._next_page is None:
             self._next_page = asyncio.ensure_future(anext(self._pages))
-        # A caller that gives up waiting leaves the page to the next one.
+        # `wait` does not cancel the page: a caller that gives up leaves it to the next call.
         await asyncio.wait({self._next_page, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)
         if self._next_page.done() and not self._next_page.cancelled():
             self._unread.extend(self._next_page.result().records)
@@ -139,7 +140,7 @@ class Consumer:
         return not self.is_stopped
 
     def stop(self) -> None:
-        """End the loop when it asks for the next record, also while it waits for one."""
+        """End the loop when it asks for the next record, or while it waits for one."""
         self.is_stopped = True
         if self._next_page is not None:
             self._next_page.cancel()
@@ -147,11 +148,11 @@ class Consumer:
     async def transact(
         self, appends: Sequence[TxAppend] = (), *, timeout: float | None = None
     ) -> TxReceipt:
-        """Append what follows from the record in hand, and note it as done: both, or neither.
+        """Append the results of the current record and mark it as done, atomically.
 
-        Without `appends` it says at once, and for certain, that the record is done. After
-        OutcomeUnknown the same call may be made again, and is carried out once. Raises what the
-        client's `transact` raises; ValueError if no record is in hand, or it is done already.
+        Without `appends` it commits the record at once. After OutcomeUnknown the same call may be
+        repeated, and is carried out once. Raises as the client's `transact` does; ValueError if
+        there is no current record, or it is done already.
         """
         if self._in_hand is None:
             raise ValueError("no record is in hand: ask for one first, and transact once for each")
@@ -177,7 +178,7 @@ class Consumer:
         done = self._done
         if done is None or done == self._committed:
             return
-        with suppress(ConditionFailed):  # a transaction that began later was there first
+        with suppress(ConditionFailed):  # a later `transact` has committed a larger offset
             await self._log.commit_offset(
                 self._group,
                 self._stream,

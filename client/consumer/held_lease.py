@@ -1,8 +1,7 @@
-"""A lease that lasts as long as the process that has it.
+"""A lease that is renewed for as long as its process lives.
 
-A member of a group takes it under a name of its own, which begins with the name that the member was
-given. So each start has a lease of its own: a newcomer sees what an older one of the same name has,
-and ends it.
+The holder's name is the member's name with a random suffix. So each start has a lease of its own: a
+new process recognises the lease of an older one with the same member name, and ends it.
 """
 
 from __future__ import annotations
@@ -21,14 +20,14 @@ from ..uptime import uptime_s
 _log = logging.getLogger(__name__)
 
 TTL_MS = 15_000
-"""How long it is good if the process goes in a way that no node notices, as when its machine does.
-"""
+"""Lifetime of the lease if the process dies unnoticed by any node, as when its machine fails."""
 HOLD_MS = 4_000
-"""How long a node holds a renewal back: it notices when the process goes meanwhile."""
+"""Time for which a node delays its answer to a renewal; it notices if the process dies meanwhile.
+"""
 TRY_S = 2.0
-"""How long a renewal may take besides, so that there is time for others before the lease ends."""
+"""Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit in before the lease ends."""
 LOOK_S = 0.25
-"""How often somebody who waits for the lease looks for it, and who lost the cluster tries again."""
+"""Interval of polling for a lease that another member holds, and of retries of a renewal."""
 
 
 class HeldLease:
@@ -42,11 +41,11 @@ class HeldLease:
 
     @property
     def left_s(self) -> float:
-        """For so long, at least, nobody else has it, also if this process sleeps meanwhile."""
+        """Least time for which no other member can get the lease, even if this process sleeps."""
         return self._ends_at - uptime_s()
 
     async def take(self) -> Lease:
-        """Return the lease once nobody else has it. Raises what a call raises."""
+        """Wait until the lease is free, and take it. Raises any other failure of `lease`."""
         while True:
             asked_at = uptime_s()
             try:
@@ -54,12 +53,13 @@ class HeldLease:
                 self._ends_at = asked_at + TTL_MS / 1000
                 return lease
             except CuteError as failure:
-                # After an attempt without an answer that is unknown which was refused then.
+                # After an unanswered attempt the refusal comes as an OutcomeUnknown's `last_code`.
                 if LeaseLost.code not in (failure.code, failure.facts.get("last_code")):
                     raise
                 older = str(failure.facts.get("member"))
             if older.rpartition("#")[0] == self._name:
-                with suppress(CuteError):  # the next attempt tells
+                with suppress(CuteError):  # the next attempt reports a failure
+                    # Renewing the older process's lease for 1 ms ends it.
                     await self._log.lease(self._group, self._stream, member=older, ttl_ms=1)
             else:
                 while await self._is_taken():
@@ -76,7 +76,7 @@ class HeldLease:
         )
 
     async def _is_taken(self) -> bool:
-        """Tell whether somebody has it, without an entry in the cluster's log."""
+        """Tell whether any member holds the lease; a read, so polling adds no Raft entries."""
         try:
             group = await self._log.group(self._group)
         except UnknownGroup:
@@ -89,8 +89,8 @@ class HeldLease:
         return any(lease is not None and lease.expires_in_ms for lease in leases)
 
     async def keep(self, lease: Lease) -> NoReturn:
-        """Renew it for ever. Raises LeaseLost, UnknownStream if the stream is another one now, and
-        every other refusal that waiting does not mend.
+        """Renew the lease for ever. Raises LeaseLost, UnknownStream if the stream was replaced, and
+        every other refusal that is not retryable.
         """
         while True:
             asked_at = uptime_s()
@@ -115,14 +115,14 @@ class HeldLease:
             self._ends_at = asked_at + TTL_MS / 1000
 
     async def _held(self) -> Lease:
-        """Renew it, and return after a while in which a node watches over this process; at once if
-        it may end soon.
+        """Renew the lease, returning after `HOLD_MS` in which a node watches this process; at once
+        if the lease is half over.
         """
         if self.left_s < TTL_MS / 2000:
             return await self._renewed(timeout=TRY_S)
         try:
             return await self._renewed(HOLD_MS, timeout=TRY_S)
-        except (InvalidRequest, Throttled):  # an earlier build, or too many to watch over
+        except (InvalidRequest, Throttled):  # an older build, or the node holds too many renewals
             renewed = await self._renewed(timeout=TRY_S)
             await asyncio.sleep(HOLD_MS / 1000)
             return renewed

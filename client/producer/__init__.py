@@ -1,1 +1,1 @@
-"""Records on their way: gathered into batches, some batches under way at once."""
+"""Producers: records are collected into batches, several of which are in flight at once."""

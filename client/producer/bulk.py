@@ -2,7 +2,7 @@
 
     Bulk ──> BulkPart, BulkPart, …  as many of its rows as go into one batch
 
-Its future is done when all rows have been taken and each part is settled, in whatever order.
+The bulk's future is done when all rows have been taken and each part is settled, in whatever order.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from .sent_future import SentFuture
 from .unseen import AnyFuture
 
 Outcome: TypeAlias = range | CuteError
-"""The offsets of some records, or why they have none."""
+"""The offsets of some records, or their failure."""
 
 
 class BulkPart:
@@ -34,7 +34,7 @@ class BulkPart:
         self.outcome: Outcome | None = None
 
     def succeed(self, first_offset: int) -> int:
-        """Return the offset behind the part."""
+        """Settle the part as written from `first_offset` on; return the offset after it."""
         end = first_offset + self.count
         self._settle(range(first_offset, end))
         return end
@@ -43,7 +43,7 @@ class BulkPart:
         self._settle(failure)
 
     def outcomes(self) -> Iterable[tuple[AnyFuture, int]]:
-        """Return the bulk's future, and of how many records it tells for this part."""
+        """Return the bulk's future, with the number of records in this part."""
         return [(self._bulk.future, self.count)]
 
     def _settle(self, outcome: Outcome) -> None:
@@ -59,21 +59,21 @@ class Bulk:
         values: Iterable[Record | bytes | str],
         future: asyncio.Future[list[int]] | SentFuture[list[int]],
     ) -> None:
-        """Raises TypeError or ValueError for a value that cannot be sent."""
+        """Check all `values`. Raises TypeError or ValueError for one that cannot be sent."""
         self._rows, sizes = _rows_and_sizes(listed_values(values))
         self._ends = [0, *accumulate(sizes)]
         self._taken = 0
         self._parts: list[BulkPart] = []
         self._settled_count = 0
         self.future = future
-        """Of the offsets of all values, in their order."""
+        """The future of the offsets of all values, in their order."""
         self.row_bytes_max = max(sizes, default=0)
         if not self._rows:
             self.future.set_result([])
 
     @property
     def next_size(self) -> int:
-        """Bytes of the next row; 0 when all are taken."""
+        """Size of the next row in bytes; 0 when all are taken."""
         if self._taken == len(self._rows):
             return 0
         return self._ends[self._taken + 1] - self._ends[self._taken]
@@ -96,10 +96,10 @@ class Bulk:
         part.fail(refusal)
 
     def see_settled(self) -> None:
-        """Settle the future with the last part."""
+        """Count one part as settled, and settle the future after the last one."""
         self._settled_count += 1
         if self._settled_count == len(self._parts) and not self.next_size:
-            # They know the bulk: to let go of them spares the garbage collector a circle.
+            # Parts refer to the bulk: dropping them spares the garbage collector a cycle.
             parts, self._parts = self._parts, []
             if not self.future.done():
                 self._conclude(parts)
@@ -118,7 +118,7 @@ class Bulk:
 
 
 def listed_values(values: Iterable[Record | bytes | str]) -> list[Record | bytes | str]:
-    """Raises TypeError for a single value: a str would be sent letter by letter."""
+    """Return `values` as a list. Raises TypeError for one value: a str would go by letters."""
     if isinstance(values, str | bytes | bytearray | memoryview | Record):
         raise TypeError(f"values: an iterable of values is wanted, not {type(values).__name__}")
     return [*values]
@@ -128,7 +128,7 @@ def _rows_and_sizes(
     items: list[Record | bytes | str],
 ) -> tuple[Sequence[RecordRow | bytes], list[int]]:
     if set(map(type, items)) == {bytes}:
-        bare: list[bytes] = items  # type: ignore[assignment]  # what the line above has found
+        bare: list[bytes] = items  # type: ignore[assignment]  # checked in the line above
         sizes = [len(value) + BARE_ROW_BYTES for value in bare]
         return bare, sizes
     rows = [row_of(record) for record in records_of(items)] if items else []

@@ -1,4 +1,4 @@
-"""The records that a batching producer sends as one append, and who is told of their outcome."""
+"""The records that a batching producer sends as one append, with their senders' futures."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from .unseen import AnyFuture
 
 
 class _Singles:
-    """Records that follow each other in a batch, each with its sender's future."""
+    """Consecutive records of a batch, each with a future of its own."""
 
     __slots__ = ("futures",)
 
@@ -28,7 +28,7 @@ class _Singles:
         return len(self.futures)
 
     def succeed(self, first_offset: int) -> int:
-        """Return the offset behind the last."""
+        """Give each future its offset; return the offset after the last."""
         for offset, future in enumerate(self.futures, first_offset):
             if not future.done():
                 future.set_result(offset)
@@ -40,23 +40,23 @@ class _Singles:
                 future.set_exception(failure)
 
     def outcomes(self) -> Iterable[tuple[AnyFuture, int]]:
-        """Return the futures, and of how many records each tells."""
+        """Return the futures, each with its number of records."""
         return zip(self.futures, repeat(1))
 
 
 @dataclass(slots=True, eq=False)
 class PendingBatch:
     closed_at: float = 0.0
-    """When it was complete, seconds of the monotonic clock."""
+    """Time at which the batch was closed, seconds of the monotonic clock."""
     rows: list[RecordRow | bytes] = field(default_factory=list)
     """The records, until they are packed."""
     size: int = 0
-    """Bytes that they take, to within a few for each."""
+    """Size of the records in bytes, to within a few for each."""
     losses: int = 0
-    """How often the cluster had forgotten the producer it was sent by."""
+    """Number of times that the cluster had forgotten the producer that sent the batch."""
     _packed: Packed | None = None
     _senders: list[_Singles | BulkPart] = field(default_factory=list)
-    """Whom to tell, in the order of the records."""
+    """The holders of the records' futures, in the order of the records."""
     _singles: _Singles | None = None
     """The last sender, if it takes single records."""
 
@@ -85,7 +85,7 @@ class PendingBatch:
         self._senders.append(part)
 
     async def packed(self, compression: str | None) -> Packed:
-        """Return the batch but for its header, the same whenever it is sent."""
+        """Return the batch without its header; packed once, so that every retry is identical."""
         if self._packed is None:
             self._packed = await pack_rows_aside(self.rows, compression)
             self.rows = []
@@ -98,7 +98,7 @@ class PendingBatch:
             offset = sender.succeed(offset)
 
     def fail(self, failure: CuteError) -> list[tuple[AnyFuture, int]]:
-        """Return whom it was told, and of how many records each."""
+        """Fail all futures; return them, each with its number of records."""
         for sender in self._senders:
             sender.fail(failure)
         return [*chain.from_iterable(sender.outcomes() for sender in self._senders)]

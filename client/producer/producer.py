@@ -1,4 +1,4 @@
-"""A producer that collects records into batches and keeps several batches under way."""
+"""A producer that collects records into batches and keeps several batches in flight."""
 
 from __future__ import annotations
 
@@ -32,24 +32,22 @@ BATCH_RECORDS_MAX = 10_000
 
 @dataclass(frozen=True, slots=True)
 class ProducerConfig:
-    """Raises TypeError or ValueError, naming the setting."""
+    """A batching producer's settings. Raises TypeError or ValueError that names the setting."""
 
     linger_ms: float = 5
-    """How long the first record of a batch waits for more; longer while `in_flight` are under way.
-    """
+    """Time that a batch's first record waits for more; longer while `in_flight` is reached."""
     batch_bytes: int = 131072
-    """A batch is sent when it has reached this size; one larger record is a batch of its own."""
+    """Size at which a batch is sent; a larger record is a batch of its own."""
     in_flight: int = 5
-    """Batches under way at the same time."""
+    """Maximum number of batches that are sent and not yet acknowledged."""
     compression: str | None = None
-    """`zstd` or `lz4`: batches are compressed before they are sent, where that makes them smaller.
-    """
+    """`zstd` or `lz4`: batches are compressed before sending, if that makes them smaller."""
     buffer_bytes: int = 32 * 1024 * 1024
-    """Bytes accepted and not yet acknowledged, at most; `send` waits for room."""
+    """Maximum of bytes accepted and not yet acknowledged; `send` waits for room."""
     timeout_s: float = 30.0
-    """How long a batch is tried, from when it was first sent."""
+    """Time for which a batch is retried, from its first attempt."""
     batch_records: int = BATCH_RECORDS_MAX
-    """A batch is sent when it has this many records."""
+    """Number of records at which a batch is sent."""
 
     def __post_init__(self) -> None:
         if not isinstance(self.linger_ms, int | float) or isinstance(self.linger_ms, bool):
@@ -64,12 +62,12 @@ class ProducerConfig:
 
 
 class BatchingProducer:
-    """Keeps the order of records in all cases; each is appended at most once.
+    """A producer that sends records in batches, always in order, and each at most once.
 
-    Leaving `async with` sends all that was accepted, after an exception, too. Failures are told
-    by the futures: when a batch is refused, later ones go on; when the outcome of a batch stays
-    unknown, everything accepted until then fails with OutcomeUnknown. Leaving raises the first
-    failure whose future nobody has looked at.
+    Leaving `async with` sends every accepted record, also after an exception. Futures report
+    failures: after a refused batch later ones continue; if a batch's outcome stays unknown, all
+    records accepted until then fail with OutcomeUnknown. Leaving raises the first failure whose
+    future was never inspected.
     """
 
     def __init__(
@@ -92,9 +90,9 @@ class BatchingProducer:
         self._unseen = Unseen()
         self._open = PendingBatch()
         self._linger: asyncio.TimerHandle | None = None
-        """Until the open batch may go."""
+        """The timer that ends the open batch's linger."""
         self._is_due = False
-        """It may go, and waits for one under way to be settled."""
+        """True if the open batch has lingered, and waits for a batch in flight to settle."""
         self._buffered_bytes = 0
         self._closed_count = 0
         self._settled_count = 0
@@ -128,7 +126,7 @@ class BatchingProducer:
         Raises TypeError or ValueError for a record that cannot be sent, RuntimeError when closed.
         """
         if type(value) is bytes and key is None and headers is None and timestamp is None:
-            # What most records are, without a detour: this runs for each of millions.
+            # Fast path for a bare value, the most common record: this runs millions of times.
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
@@ -159,13 +157,14 @@ class BatchingProducer:
     async def send_many(self, values: Iterable[Record | bytes | str]) -> asyncio.Future[list[int]]:
         """Accept many records and return one future of all their offsets; wait for room as `send`.
 
-        It keeps one order with `send` and costs a fraction of it for each record. The values are
-        all checked before the first is accepted. They travel in as many batches as the limits
-        ask for, so others' records may come between them, as may what other tasks send through
-        this producer while this call waits. Cancelled while it waits, it has accepted a part.
+        Records stay in order with those of `send`, at a fraction of its cost per record. All values
+        are checked before the first is accepted. They go in as many batches as the limits require,
+        so other producers' records may come between them, as may those that other tasks send
+        through this producer while the call waits. If it is cancelled while waiting, a part has
+        been accepted.
 
-        The future's offsets are in the order of the values. It fails with Refused if none of them
-        is written, with MixedOutcome, which tells of each, if they fared differently.
+        The future's offsets are in the order of the values. It fails with Refused if no value was
+        written, and with MixedOutcome, which lists each part, if the outcomes differ.
 
         Raises TypeError or ValueError for values that cannot be sent, RuntimeError when closed.
         """
@@ -190,9 +189,9 @@ class BatchingProducer:
             self._see_added(batch, taken)
 
     def _bound_loop(self) -> asyncio.AbstractEventLoop:
-        """Look for the loop once a batch: to find the running one is a call of the system.
+        """Return the running loop; called once a batch, since the look-up costs a system call.
 
-        Raises ClientUnusable if it is another one than before.
+        Raises ClientUnusable if the loop has changed.
         """
         if self._loop is None:
             _used[self] = os.getpid()
@@ -209,7 +208,7 @@ class BatchingProducer:
 
     @property
     def free_bytes(self) -> int:
-        """Room for so much at the moment."""
+        """Free space in the buffer."""
         return self._buffer_bytes - self._buffered_bytes
 
     async def wait_for_room(self, size: int) -> None:
@@ -238,7 +237,7 @@ class BatchingProducer:
             self._linger = loop.call_later(self.config.linger_ms / 1000, self.end_linger)
 
     def end_linger(self) -> None:
-        """Send the open batch. If it would only wait, it takes along what comes until it can go."""
+        """Send the open batch; while the window is full, keep it open for more records."""
         self._is_due = not self._window.has_room
         if not self._is_due:
             self.close_batch()
@@ -277,9 +276,9 @@ class BatchingProducer:
         await asyncio.shield(self._settling)
 
     async def flush(self) -> None:
-        """Send what was accepted and wait until each record's outcome is known.
+        """Send all accepted records and wait for their outcomes.
 
-        It raises nothing about them: their futures do.
+        Failures are not raised here, but by the records' futures.
         """
         self.close_batch()
         wanted = self._closed_count
@@ -287,9 +286,9 @@ class BatchingProducer:
             await self._next_settled()
 
     async def close(self) -> None:
-        """Flush, then accept nothing more. Raises the first failure that nobody has looked at.
+        """Flush, then accept nothing more. Raises the first failure that was never inspected.
 
-        After `abort` it raises none: whoever gives records up asks their futures.
+        After `abort` it raises nothing: the caller asks the futures of the records it gave up.
         """
         if self._is_closed:
             return
@@ -304,7 +303,7 @@ class BatchingProducer:
             raise failure
 
     async def end(self, seconds: float) -> None:
-        """Close in this time, and log failures: for when nobody is there to raise them to."""
+        """Close within `seconds`, and log failures, since there is no caller to raise them to."""
         try:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
@@ -314,7 +313,7 @@ class BatchingProducer:
             self.log_unseen()
 
     def log_unseen(self) -> None:
-        """Say how many records are not known to be in the stream, if nobody has looked."""
+        """Log how many records are unsettled, or failed without their futures being inspected."""
         failed_count, failure = self._unseen.take()
         open_count = self._window.record_count + len(self._open.rows)
         if failed_count + open_count:
@@ -354,13 +353,13 @@ class BatchingProducer:
 
 
 def add_failure(error: BaseException, failure: CuteError) -> None:
-    """Have `error`, which ended the producer's block, also tell what it would hide."""
+    """Note `failure` on `error`, which ended the producer's block and would hide it."""
     if failure is not error:
         error.add_note(f"Besides, records sent before were refused or lost: {failure}")
 
 
 _used: dict[BatchingProducer, int] = {}
-"""Producers that have accepted something and are not closed, and the process they belong to."""
+"""Open producers that have accepted a record, each with the id of its process."""
 
 
 @atexit.register

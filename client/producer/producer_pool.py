@@ -29,7 +29,7 @@ from ..transport.retry import Attempts, settled
 
 PRODUCERS_MAX = 64
 _LOST_MAX = 3
-"""New producers tried for one append when the cluster has forgotten the one it was sent by."""
+"""Number of new producers that one append tries after the cluster has forgotten its producer."""
 
 Stamp = tuple[int, int, int]
 """Producer id, epoch, sequence."""
@@ -44,7 +44,7 @@ class RegisteredProducer:
     id: int
     epoch: int
     cluster: str | None
-    """Whose id that is: in another cluster it is somebody else's."""
+    """Id of the cluster that issued `id`; in another cluster it is another producer's."""
     _sequences: dict[str, int] = field(default_factory=dict)
 
     def stamp(self, stream: str) -> Stamp:
@@ -55,7 +55,7 @@ class RegisteredProducer:
 
 
 class ProducerPool:
-    """Used on one event loop. `register` obtains a producer by a deadline."""
+    """A client's producers, used on one event loop. `register` obtains a new one by a deadline."""
 
     def __init__(self, register: Callable[[float], Awaitable[RegisteredProducer]]) -> None:
         self._register = register
@@ -86,7 +86,7 @@ class ProducerPool:
                 try:
                     return await self._append_on(producer, stream, send, attempts, if_offset)
                 except PRODUCER_LOST:
-                    # Those of the same age are lost alike: expired, or the cluster is another one.
+                    # The idle ones are probably lost too: expired, or of a replaced cluster.
                     self._free.clear()
                     if lost == _LOST_MAX:
                         raise

@@ -1,12 +1,12 @@
-"""The batches of one producer that are under way, in the order of their sequences.
+"""The batches of one producer that are in flight, in the order of their sequences.
 
     queue ──> flights (at most `in_flight`, sequences k, k+1, …) ──> settled, oldest first
 
-- The cluster appends sequence k+1 of a producer only after k. What overtakes on the network is
-  refused with out_of_order_sequence, waits until it is the oldest, and is sent again.
+- The cluster appends sequence k+1 of a producer only after k. A batch that overtakes another
+  is refused with out_of_order_sequence, waits until it is the oldest, and is sent again.
 - A flight is settled when it is the oldest and its outcome is final.
 - Refused for good: its sequence stays unused, so nothing behind it can have been appended, nor can
-  a late copy be. What was behind it goes back into the queue, in order, and is sent by a newly
+  a late copy be. The later batches go back into the queue, in order, and are sent by a newly
   registered producer, because a late copy must not find its old sequence in use again.
 - Outcome unknown: nothing may be sent after it without a risk to the order. Everything accepted so
   far fails with OutcomeUnknown; later records are sent by a newly registered producer.
@@ -37,7 +37,7 @@ _LOSSES_MAX = 3
 
 
 class SendBatch(Protocol):
-    """Sends one batch, retrying, and returns its receipt."""
+    """A function that sends one batch, with retries, and returns its receipt."""
 
     async def __call__(self, stream: str, body: bytes, attempts: Attempts) -> Receipt: ...
 
@@ -60,7 +60,7 @@ class _Flight:
 
 
 class SendWindow:
-    """Used on one event loop; `run` is its one task."""
+    """The queue and the flights of one producer, on one event loop; `run` is its only task."""
 
     def __init__(
         self,
@@ -92,13 +92,13 @@ class SendWindow:
 
     @property
     def record_count(self) -> int:
-        """Records whose outcome is open."""
+        """Number of records that are not settled."""
         batches = [*self._queue, *(flight.batch for flight in self._flights)]
         return sum(batch.count for batch in batches)
 
     @property
     def has_room(self) -> bool:
-        """One batch more would be sent at once."""
+        """True if one more batch would be sent at once."""
         return len(self._queue) + len(self._flights) < self._in_flight
 
     def submit(self, batch: PendingBatch) -> None:
@@ -119,7 +119,7 @@ class SendWindow:
             await self.close()
 
     async def close(self) -> None:
-        """Fail what is left with OutcomeUnknown. `run` must have ended or must not have begun."""
+        """Fail all unsettled batches with OutcomeUnknown. `run` must not be running."""
         await self._abandon(OutcomeUnknown("the producer was closed before an answer came"))
 
     async def _fill(self) -> None:
@@ -142,7 +142,7 @@ class SendWindow:
             flight.task.add_done_callback(lambda _: self._wake.set())
 
     async def _register_producer(self) -> bool:
-        """Return whether there is a producer now; else fail what has waited for it."""
+        """Register a producer and return True, or fail the batches that waited for it."""
         started_at = monotonic()
         try:
             self._producer = await self._register(started_at + self._timeout_s)
@@ -153,7 +153,7 @@ class SendWindow:
         return True
 
     async def _fly(self, flight: _Flight) -> Receipt:
-        """Send until the outcome is final; what overtook an older batch is sent again after it."""
+        """Send until the outcome is final; a batch that overtook another is resent after it."""
         packed = await flight.batch.packed(self._compression)
         body = packed.with_stamp(flight.stamp)
         while True:
@@ -211,12 +211,12 @@ class SendWindow:
             await self._recall()
 
     async def _recall(self) -> None:
-        """Put the batches under way back into the queue, for another producer to send."""
+        """Put the batches in flight back into the queue, for another producer to send."""
         flights = await self._ground()
         self._queue.extendleft(flight.batch for flight in reversed(flights))
 
     async def _abandon(self, failure: OutcomeUnknown) -> None:
-        """Fail all that was accepted, but for what has its receipt."""
+        """Fail every accepted batch that has no receipt."""
         self._close_open_batch()
         waiting = [*self._queue]
         self._queue.clear()
@@ -246,7 +246,7 @@ class SendWindow:
         return grounded
 
     def _fail_waiting(self, since: float, failure: CuteError) -> None:
-        """Fail the batches of the queue that were complete at `since`."""
+        """Fail the queued batches that were closed by the time `since`."""
         while self._queue and self._queue[0].closed_at <= since:
             self._fail(self._queue.popleft(), failure)
 

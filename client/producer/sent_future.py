@@ -1,4 +1,4 @@
-"""Futures for threads without an event loop, at the price of asyncio's."""
+"""Futures for threads without an event loop, as cheap to make as asyncio's."""
 
 from __future__ import annotations
 
@@ -14,26 +14,26 @@ T = TypeVar("T")
 
 _OPEN: Final = object()
 _lock = threading.Lock()
-"""Held for a moment where a future's outcome and its first reader may meet."""
+"""A lock held briefly where setting an outcome can race with the future's first reader."""
 
 
 class SentFuture(concurrent.futures.Future[T]):
-    """The outcome of something sent. It cannot be cancelled: it is on its way.
+    """The future of sent records. It cannot be cancelled: they are on their way.
 
-    What `Future` consists of, a lock and two lists, takes longer to make than to send a record. So
-    it is made when somebody first asks for it, by waiting or with a callback, and for most never.
+    A `Future`'s lock and two lists take longer to make than a record takes to send. So they are
+    made only when somebody waits or adds a callback, which for most records is never.
     """
 
     _outcome: Any = _OPEN
     _is_whole = False
     _log_traceback = True
-    """As asyncio's futures have it: if this has failed, nobody has looked at it yet."""
+    """True until the outcome is inspected, like the attribute of asyncio's futures."""
 
     def __init__(self) -> None:
         pass
 
     def __getattr__(self, name: str) -> Any:
-        """Make the future whole: `name` is something that `Future.__init__` sets."""
+        """Run the deferred `Future.__init__`: `name` is an attribute that it sets."""
         with _lock:
             is_new = not self._is_whole
             if is_new:
@@ -55,7 +55,7 @@ class SentFuture(concurrent.futures.Future[T]):
         self.set_result(exception)
 
     def _tell(self) -> None:
-        """Wake who waits, and call the callbacks."""
+        """Wake the waiting threads, and call the callbacks."""
         if isinstance(self._outcome, CuteError):
             super().set_exception(self._outcome)
         else:

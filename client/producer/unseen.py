@@ -1,4 +1,4 @@
-"""Failures that nobody has looked at: they are told when their producer ends."""
+"""Failed futures that were never inspected: their producer reports them when it ends."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ..errors import CuteError
 from .sent_future import SentFuture
 
 FUTURES_MAX = 10_000
-"""Futures that are kept for it."""
+"""Maximum number of failed futures kept; the records of further ones are only counted."""
 
 
 AnyFuture: TypeAlias = asyncio.Future[Any] | SentFuture[Any]
@@ -20,10 +20,10 @@ class Unseen:
     def __init__(self) -> None:
         self._failed: list[tuple[AnyFuture, int]] = []
         self._left_out = 0
-        """Records beyond those that are kept."""
+        """Number of failed records whose futures were not kept."""
 
     def add(self, failed: Iterable[tuple[AnyFuture, int]]) -> None:
-        """Note futures that fail, and of how many records each tells."""
+        """Remember failed futures, each with its number of records."""
         self._failed += failed
         if len(self._failed) > 2 * FUTURES_MAX:
             unseen = [each for each in self._failed if _is_unseen(each[0])]
@@ -31,7 +31,7 @@ class Unseen:
             self._failed = unseen[:FUTURES_MAX]
 
     def take(self) -> tuple[int, CuteError | None]:
-        """Return how many records failed unseen, and the first failure; they count as seen now."""
+        """Return the number of uninspected failed records and the first failure; forget them."""
         unseen = [each for each in self._failed if _is_unseen(each[0])]
         count = sum(count for _, count in unseen) + (self._left_out if unseen else 0)
         failures = [future.exception() for future, _ in unseen]
@@ -42,4 +42,4 @@ class Unseen:
 
 
 def _is_unseen(future: AnyFuture) -> bool:
-    return future.done() and future._log_traceback
+    return future.done() and future._log_traceback  # cleared by `result` and `exception`

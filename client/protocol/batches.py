@@ -6,7 +6,7 @@
     body     msgpack: [[key, value, headers | nil, timestamp | nil], …]; where compaction left gaps
              (count ≠ span) each row ends with its offset less the base offset
 
-Little-endian. The CRC-32C covers all behind it. Codec 0 is the body as it is, 1 one zstd frame, 2
+Little-endian. The CRC-32C covers all bytes after it. Codec 0 is a plain body, 1 one zstd frame, 2
 one lz4 frame. The libraries for these are imported when they are first needed.
 """
 
@@ -27,12 +27,12 @@ from ..record import NO_HEADERS, Record
 from .wire import MalformedAnswer
 
 CODECS = {"zstd": 1, "lz4": 2}
-"""By the names that callers use; no compression is codec 0."""
+"""Codec numbers by the names that callers use; no compression is codec 0."""
 HEADER_SIZE = 96
 BARE_ROW_BYTES = 7
-"""What a row takes around a value without key, headers and timestamp, give or take two."""
+"""Overhead of a row that has only a value, give or take two bytes."""
 BODY_BYTES_MAX = 16 * 1024 * 1024
-"""What a body may unpack to, whatever a frame claims."""
+"""Largest size to which a body is decompressed, whatever its frame claims."""
 
 _HEADER = struct.Struct("<IHBBIIIQqqQQQIQ16s")
 _MAGIC = int.from_bytes(b"CL", "little")
@@ -60,7 +60,7 @@ _sparse_decoder = msgspec.msgpack.Decoder(list[_SparseRow])
 
 
 class RecordRow(msgspec.Struct, array_like=True, gc=False):
-    """A record as it is packed. Where rows are wanted, a value alone stands for itself."""
+    """A record in its packed form. Functions that take rows also take bare values as bytes."""
 
     key: bytes | None
     value: bytes | None
@@ -142,12 +142,12 @@ def _compressed(packed: Packed, codec: int) -> Packed:
 
 
 def largest_record(batch: bytes) -> int:
-    """Return how many bytes the largest key and value have, of a batch that was packed here."""
+    """Return the size of the largest record, key and value, in a batch that this client packed."""
     return max(len(key or b"") + len(value or b"") for key, value, *_ in _rows_of(batch))
 
 
 def append_of(batch: bytes, conditions: Mapping[str, object]) -> bytes:
-    """Return the same append in msgpack, as HTTP takes it: there conditions may have any length."""
+    """Return a packed batch as a msgpack append for HTTP, whose conditions may have any length."""
     names = ("key", "value", "headers", "timestamp")
     shape: dict[str, object] = {
         "records": [
@@ -175,14 +175,14 @@ def _rows_of(batch: bytes) -> list[_PackedRow]:
 
 @dataclass(slots=True)
 class Cut:
-    """What of an answer's batches is wanted: the records of [start, end), and how many."""
+    """The wanted part of an answer's batches: the records of [start, end), within two limits."""
 
     start: int
     end: int
     limit: int | None
-    """None: all records of the batches."""
+    """Maximum number of records; None for all."""
     bytes_max: int
-    """Unpacked; at least one batch is looked at."""
+    """Limit of unpacked bytes; the first batch is always read."""
 
 
 def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:

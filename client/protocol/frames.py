@@ -1,7 +1,6 @@
-"""Frames as a client writes and reads them: appends, subscribers and their answers without HTTP.
+"""The client's side of the framed protocol: appends and subscriptions without HTTP.
 
-`node/frames/codec.py` describes them. Pure, no I/O. Members of answers that this version does not
-know are passed over.
+`node/frames/codec.py` describes the frames. Pure, no I/O. Unknown fields of answers are ignored.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ UNFOLLOW: Final = 8
 TOKEN: Final = 9
 
 ANSWER_BYTES_MAX: Final = 17 << 20
-"""One stored batch may take 16 MiB."""
+"""Largest frame from a node: one stored batch may take 16 MiB."""
 
 _FRAME: Final = struct.Struct("<IIB")
 _SIZE_BYTES: Final = 4
@@ -40,13 +39,13 @@ class Hello(msgspec.Struct, frozen=True):
     node: str
     leader: str | None
     cluster: str | UnsetType | None = UNSET
-    """Id of the node's cluster; None if it has not heard of it yet. Older nodes do not say it."""
+    """Id of the node's cluster; None if the node does not know it yet, UNSET from an older node."""
     frame_bytes_max: int = ANSWER_BYTES_MAX
-    """Bytes of a client's frame behind its size, at most."""
+    """Largest frame that the node accepts, without its size field."""
     needs_token: bool = False
-    """It says more, in another HELLO, to who sends a good TOKEN."""
+    """True if the node sends its real HELLO only after a valid TOKEN."""
     beat_ms: int = 2500
-    """Who follows a stream gets a page at least so often, were it an empty one."""
+    """Longest interval between two pages to a subscriber; heartbeats are empty pages."""
 
 
 class AppendHead(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -54,7 +53,7 @@ class AppendHead(msgspec.Struct, frozen=True, omit_defaults=True):
     timeout_ms: int
     if_offset: int | UnsetType = UNSET
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
-    """As JSON."""
+    """The append's conditions, as JSON."""
     idempotency_key: str | UnsetType = UNSET
 
 
@@ -76,14 +75,14 @@ class PageHead(msgspec.Struct, frozen=True):
     term: int
     index: int
     id: str | None = None
-    """The stream's; None from an older node."""
+    """Id of the stream; None from an older node."""
     partitions: int = 1
-    """How many the stream has; this is about one alone."""
+    """Number of the stream's partitions; the page covers only one."""
 
 
 class ReceiptAnswer(msgspec.Struct, frozen=True):
     receipt: dict[str, Any]
-    """As HTTP answers it."""
+    """The receipt, with the fields that it has over HTTP."""
     leader: str | None
     term: int
     partitions: int = 1
@@ -91,7 +90,7 @@ class ReceiptAnswer(msgspec.Struct, frozen=True):
 
 class ProblemAnswer(msgspec.Struct, frozen=True):
     problem: dict[str, Any]
-    """RFC 9457."""
+    """The problem details of RFC 9457."""
     retry_after_s: int | None
     leader: str | None
     term: int
@@ -104,7 +103,7 @@ class Frame(NamedTuple):
 
 
 class MalformedFrame(ValueError):
-    """What came is no frame: where the next one begins is not known either."""
+    """The bytes are no frame, so the start of the next frame is unknown too."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -144,7 +143,7 @@ def unfollow_frame(request_id: int) -> bytes:
 
 
 def missing_bytes(data: bytes) -> int:
-    """Return how many bytes at least the frame that `data` begins with lacks."""
+    """Return a lower bound of the bytes that the first frame in `data` lacks."""
     if len(data) < _SIZE_BYTES:
         return 1
     return _SIZE_BYTES + int.from_bytes(data[:_SIZE_BYTES], "little") - len(data)

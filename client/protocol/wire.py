@@ -45,25 +45,26 @@ LEADER_HEADER = "Cute-Leader"
 TERM_HEADER = "Cute-Term"
 INDEX_HEADER = "Cute-Index"
 CLUSTER_HEADER = "Cute-Cluster"
-"""Of answers, and of requests: a node of another cluster refuses them."""
+"""The cluster's id, in answers and requests: a node of another cluster refuses the request."""
 STREAM_ID_HEADER = "Cute-Stream-Id"
-"""As above, of the stream."""
+"""The stream's id, in answers and requests: a request for another stream of that name is refused.
+"""
 PARTITIONS_HEADER = "Cute-Partitions"
-"""How many a stream has of which the answer is about one."""
+"""Number of the stream's partitions, in an answer that covers only one of them."""
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 RETRY_AFTER_HEADER = "Retry-After"
 
 ADDRESS_BYTES_MAX = 8000
-"""Of a path with its parameters. A node takes 8190; longer ones it finds in the body of a QUERY."""
+"""Longest path with query; a node takes 8190. Longer parameters go in the body of a QUERY."""
 TOO_OLD = "method_not_allowed"
-"""What a node says that knows no QUERY."""
+"""The problem code with which an older node refuses a QUERY."""
 
 GROUP_NAME = re.compile(r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}", re.ASCII)
 STREAM_NAME = re.compile(GROUP_NAME.pattern + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
-"""A leading `_` is reserved for the system's streams: readable, not to be created."""
+"""A stream's name. A leading `_` marks the system's streams, which can be read but not created."""
 INDEX_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 IDEMPOTENCY_KEY = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
-"""It travels in a header."""
+"""An idempotency key: visible ASCII, since it is sent in a header."""
 
 _PROBLEM_MEMBERS = frozenset(
     {"type", "title", "status", "detail", "code", "retryable", "side_effect", "request_id"}
@@ -71,7 +72,7 @@ _PROBLEM_MEMBERS = frozenset(
 
 
 class MalformedAnswer(ValueError):
-    """A body is not what its content type says."""
+    """An answer's body does not match its content type, or the fields that the call expects."""
 
 
 # --- records
@@ -227,7 +228,7 @@ def query_of(parameters: Mapping[str, int | str | bytes | None]) -> str:
 
 
 def quoted(value: int | str | bytes, name: str = "key") -> str:
-    """Return a value as it stands in an address. Raises ValueError that has its `name`."""
+    """Return a value percent-encoded for a URL. Raises ValueError that names it as `name`."""
     return quote_from_bytes(value if isinstance(value, bytes) else utf8(name, str(value)), safe="")
 
 
@@ -235,9 +236,9 @@ def quoted(value: int | str | bytes, name: str = "key") -> str:
 
 
 def error_from(status: int, headers: Mapping[str, str], body: bytes) -> CuteError | None:
-    """Return the failure that an answer tells, None for a 2xx.
+    """Return the failure in an HTTP answer, or None for a 2xx.
 
-    An answer above 499 that is no problem of ours (a proxy's, a crash's) leaves the outcome open.
+    A 5xx without a node's problem body (from a proxy, or a crash) leaves the outcome unknown.
     """
     if 200 <= status < 300:
         return None
@@ -246,7 +247,7 @@ def error_from(status: int, headers: Mapping[str, str], body: bytes) -> CuteErro
 
 
 def failure_of(status: int, problem: Mapping[str, Any], retry_after_s: float | None) -> CuteError:
-    """Return the failure that an answer tells whose status is no 2xx."""
+    """Return the exception for a problem and its status, which is no 2xx."""
     code = problem.get("code")
     if code == TOO_OLD:
         problem = {**problem, "detail": "this node is of an older build, which cannot do this"}

@@ -1,1 +1,1 @@
-"""A stream that is followed: records as they come."""
+"""Subscriptions to a stream: its records as they are appended."""

@@ -19,22 +19,22 @@ from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
 
 _UNPACKED_BYTES_MAX = 1 << 62
-"""A page is as large as the node made it."""
+"""A limit that is never reached: the node has already sized the page."""
 
 
 @dataclass(frozen=True, slots=True)
 class ReadPosition:
-    """Where a reader goes on, and in what."""
+    """The point at which a subscriber continues."""
 
     offset: int | None
     stream_id: str | None
-    """None: whichever stream has the name."""
+    """Id of the stream; None for whichever stream has the name."""
     after: int | None
-    """The index that a node has to show; None: whatever the session's token says."""
+    """Raft index that the node must have applied; None for the session token."""
 
 
 class PushedPages:
-    """The pages of one stream for one reader."""
+    """The pages of one stream for one subscriber."""
 
     def __init__(
         self,
@@ -45,12 +45,12 @@ class PushedPages:
         poll: Callable[[ReadPosition], Awaitable[Page]],
         polls_only: bool,
     ) -> None:
-        """`poll` asks for the page at a place where none is pushed."""
+        """`poll` fetches the page at a position by long poll, where none is pushed."""
         self._caller = caller
         self.stream = stream
         self._stream_id = stream_id
         self._seen: int | None = None
-        """The index that the newest page showed."""
+        """Raft index of the newest page."""
         self._poll = poll
         self._polls_only = polls_only
         self._subscription: Subscription | None = None
@@ -83,11 +83,11 @@ class PushedPages:
         except SessionLost:
             self.close()
             if self._seen is None:
-                return None  # nothing was read in the session: a call begins it anew
+                return None  # nothing was read yet: the poll starts a new session
             raise
         except UnknownStream:
             self.close()
-            return None  # a call tells whether another stream has its name by now
+            return None  # the poll reports whether another stream has taken the name
         except BaseException:
             self.close()
             raise
@@ -96,14 +96,14 @@ class PushedPages:
         return page
 
     def _after(self) -> int | None:
-        """Return the index that a node has to show; None: whatever this session's token says.
+        """Return the Raft index that a node must have applied; None for the session token.
 
-        Once there was a page a log that never reaches the index is no place to go on.
+        After the first page it is explicit, so that a log that never reaches it ends the tail.
         """
         return None if self._seen is None else max(self._seen, self._caller.session.index)
 
     def leave_node(self) -> None:
-        """Go on at another node."""
+        """Continue at another node."""
         self.close()
         self._caller.leave_node()
 

@@ -1,4 +1,4 @@
-"""Following a stream: pages, one after the other, from whichever node answers."""
+"""A subscription to a stream: one page after the other, from whichever node answers."""
 
 from __future__ import annotations
 
@@ -24,16 +24,16 @@ _log = logging.getLogger(__name__)
 OnGap = Literal["raise", "skip"]
 
 LAG_MS_MAX = 5000
-"""A node that has nothing new and has not heard from the leader for as long is left."""
+"""Time without leader contact after which a node that has nothing new is left for another."""
 BEYOND_S_MAX = 30.0
-"""How long an offset beyond the high watermark is put down to a node that lags."""
+"""Time for which an offset beyond the high watermark is blamed on a lagging node."""
 
 
 class Tail:
-    """One reader's place in a stream."""
+    """One subscriber's position in a stream."""
 
     def __init__(self, source: PushedPages, start: int | None, on_gap: OnGap) -> None:
-        """Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
+        """Begin at `start`. Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
         checked_choice("on_gap", on_gap, get_args(OnGap))
         self._source = source
         self._offset = start
@@ -44,7 +44,7 @@ class Tail:
     async def pages(self) -> AsyncGenerator[Page, None]:
         """Yield pages with records, in order and without a hole, for ever.
 
-        Raises Gap, and every refusal that waiting does not mend.
+        Raises Gap, and every refusal that is not worth retrying.
         """
         failures = 0
         try:
@@ -82,7 +82,7 @@ class Tail:
         return None
 
     def _skip_gap(self, trimmed: OffsetTrimmed) -> None:
-        """Move to the oldest kept record. Raises Gap if the caller wants to know."""
+        """Move to the oldest kept record. Raises Gap if `on_gap` is "raise"."""
         start, end = self._offset, trimmed.log_start_offset
         if start is None or start < 0:
             # Trimmed between the node's look at the log start and its read: ask again.

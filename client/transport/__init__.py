@@ -1,1 +1,1 @@
-"""Which node to ask, how often, and over which protocol."""
+"""The transport of calls: the choice of node, retries, and the HTTP and framed protocols."""

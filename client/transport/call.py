@@ -14,27 +14,27 @@ class Call:
     """A request, before it is known which node serves it."""
 
     method: str
-    """A QUERY is a GET with its parameters in the body; a GET that is too long becomes one."""
+    """The HTTP method. A QUERY is a GET with its parameters in the body; a long GET becomes one."""
     path: str
     query: Mapping[str, int | str | bytes | None] = field(default_factory=dict)
-    """An `after` of None stands for this session's token."""
+    """Query parameters by name; an `after` of None stands for the session token."""
     headers: Mapping[str, str] = field(default_factory=dict)
     body: bytes | None = None
     content_type: str = wire.JSON
     wait_s: float = 0.0
-    """How long the node may hold the request back (long poll)."""
+    """Time for which the node may delay its answer (long poll)."""
     writes: bool = False
-    """It changes something, so that without an answer the outcome is unknown."""
+    """True if the request changes something, so that without an answer its outcome is unknown."""
     repeatable: bool = True
-    """It may be sent again after an attempt with unknown outcome: it happens once all the same."""
+    """True if the request is idempotent, and may be resent after an unknown outcome."""
     leader_first: bool = False
-    """The leader knows best, though every node answers."""
+    """True to ask the leader first, although any node can answer."""
     tells_timeout: bool = False
-    """It takes a `timeout_ms` parameter."""
+    """True if the route takes a `timeout_ms` parameter."""
     framed: FramedAppend | None = None
-    """The same append for a framed connection, if there is one; the body is its batch."""
+    """The request as an append frame, if it can be one; `body` is then its batch."""
 
     @property
     def shows_session(self) -> bool:
-        """It asks for an answer as new as this session's token."""
+        """True if the answer must be at least as new as the session token."""
         return "after" in self.query and self.query["after"] is None

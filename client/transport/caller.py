@@ -40,22 +40,23 @@ from .session import Session
 _log = logging.getLogger(__name__)
 
 ATTEMPT_S = 10.0
-"""Longest wait for an answer, without a body's sending time and a long poll's waiting time. What
-may be repeated is given up sooner if the other nodes give reason for it (`leader_watch`)."""
+"""Longest wait for an answer, besides the time to send the body and a long poll's wait. A
+repeatable call is given up sooner if the other nodes give reason to (`leader_watch.py`).
+"""
 CONNECT_S = 5.0
 """Longest wait for a framed connection."""
 PATIENCE_S = 5.0
-"""How long a node may push nothing, not even an empty page, before another one is asked."""
+"""Longest wait for a pushed page, even an empty one, before another node is asked."""
 BODY_BYTES_PER_S = 2 * 1024 * 1024
 SERVER_SHARE = 0.8
-"""Share of an attempt's time the node is told to use, so that its answer can still arrive."""
+"""Share of an attempt's time that the node is told to use, so that its answer still arrives."""
 
 
 T = TypeVar("T")
 
 
 class ClusterCaller:
-    """Used on one event loop."""
+    """The sender of one client's calls, with retries; used on one event loop."""
 
     def __init__(
         self,
@@ -72,18 +73,18 @@ class ClusterCaller:
         self._watch = LeaderWatch(endpoints, self._cluster_at, self.learn)
 
     def go_on_for(self, parent: ClusterCaller) -> None:
-        """Know the cluster as the caller of the process that was forked did."""
+        """Copy the session and the known nodes from the caller in the parent of a fork."""
         self.session = copy(parent.session)
         self._endpoints.take_over(parent._endpoints)
 
     async def call(self, call: Call, attempts: Attempts, decode: Callable[[Any], T]) -> T:
-        """Return what `decode` (raises MalformedAnswer) makes of the body of the 2xx answer.
+        """Send `call` and return `decode` of its 2xx answer; `decode` may raise MalformedAnswer.
 
-        Raises the refusal of an answer that is final (`attempts.unanswered` tells whether an
-        earlier attempt may have been carried out), at the deadline OutcomeUnknown if one may have
-        been, else the last refusal or ClusterUnreachable. Where another cluster answers in the
-        place of the one known, it goes on with that, unless only the one known may do it. Raises
-        ClientUnusable after `close`, and on another event loop.
+        If another cluster answers in place of the known one, continue with it, unless
+        `attempts.cluster` is set. Raises a final refusal (`attempts.unanswered` tells whether an
+        earlier attempt may have been carried out). At the deadline it raises OutcomeUnknown if one
+        may have been, else the last refusal or ClusterUnreachable. Raises ClientUnusable after
+        `close`, and on another event loop.
         """
         self.lifetime.check_loop()
         outcome = await self._outcome(call, attempts, decode)
@@ -92,16 +93,16 @@ class ClusterCaller:
         try:
             raise outcome
         finally:
-            del outcome  # it knows this frame: a circle that would keep the body
+            del outcome  # its traceback holds this frame: a cycle that would keep the body
 
     async def _outcome(
         self, call: Call, attempts: Attempts, decode: Callable[[Any], T]
     ) -> _Answered[T] | CuteError:
         """Return the answer, or the failure that `call` raises."""
         tried: set[str] = set()
-        """In this round over all nodes."""
+        """Nodes asked in this round."""
         told: dict[str, str] = {}
-        """What came of the newest attempt at each."""
+        """The newest failure's detail, by node."""
         refusal: CuteError | None = None
         round_began = monotonic()
         while True:
@@ -140,8 +141,8 @@ class ClusterCaller:
     async def follow(
         self, stream: str, offset: int | None, after: int | None, stream_id: str | None
     ) -> Subscription | None:
-        """Have a node push the stream's pages; None if the best node speaks no frames, or seems to
-        belong to another cluster.
+        """Subscribe to a stream; return None if the best node speaks no frames, or seems to belong
+        to another cluster.
 
         Raises ClusterUnreachable, and ClientUnusable as `call` does.
         """
@@ -186,11 +187,11 @@ class ClusterCaller:
         return head, batches
 
     def leave_node(self) -> None:
-        """Ask other nodes than the one that answered last for a while."""
+        """Avoid the node that answered last, for a while."""
         self._endpoints.leave(monotonic())
 
     def _untried(self, call: Call, tried: Collection[str]) -> list[str]:
-        """Return whom to ask in this round, best first."""
+        """Return the nodes still to ask in this round, best first."""
         leader_first = call.writes or call.leader_first
         candidates = self._endpoints.candidates(leader_first=leader_first)
         return [node for node in candidates if node not in tried]
@@ -198,7 +199,7 @@ class ClusterCaller:
     async def _attempt(
         self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
     ) -> _Answered[T] | CuteError:
-        """Ask one node. Return its answer or failure; note in `attempts` if it left a doubt."""
+        """Ask one node; return its answer or failure, and note an unknown outcome in `attempts`."""
         known = self.session.cluster
         if known is not None and attempts.cluster not in (None, known):
             return SessionLost(
@@ -235,7 +236,7 @@ class ClusterCaller:
         return failure
 
     def _follow(self, failure: NoLeader) -> None:
-        """Go where the node says, if it says where the leader is."""
+        """Remember the leader's address, if the refusal names it."""
         leader, url = failure.facts.get("leader"), failure.facts.get("leader_http")
         if isinstance(leader, str) and isinstance(url, str):
             self._endpoints.leads(leader, url)
@@ -243,7 +244,7 @@ class ClusterCaller:
     async def _ask_watched(
         self, call: Call, node: str, attempts: Attempts
     ) -> HttpAnswer | FramedAnswer:
-        """Ask, and wait no longer than it makes sense. Raises as `_send`."""
+        """Ask one node, until the leader watch gives the attempt up. Raises NotSent, NoAnswer."""
         if not call.repeatable:
             return await self._ask(call, node, attempts)
         began = monotonic()
@@ -263,7 +264,7 @@ class ClusterCaller:
                 raise NoAnswer(*reasons) from error
 
     async def _ask(self, call: Call, node: str, attempts: Attempts) -> HttpAnswer | FramedAnswer:
-        """Send an append as a frame if the node may lead, else HTTP. Raises as `_send`."""
+        """Send an append as a frame if the node may lead, else HTTP. Raises NotSent, NoAnswer."""
         if call.framed is not None and self._endpoints.may_lead(node):
             assert call.body is not None
             timeout_s = self._timeout_s(call, attempts)
@@ -277,12 +278,12 @@ class ClusterCaller:
             )
             if answer is not None and not self._is_to_pass_on(answer.failure()):
                 return answer
-            # HTTP waits for a leader, and passes on.
+            # Over HTTP the node waits for a leader, and forwards the append.
         return await self._send(call, node, attempts)
 
     def _is_to_pass_on(self, failure: CuteError | None) -> bool:
-        """Tell whether the node that refused an append has to bring it to the leader: it knows none
-        yet, or one that this client has not reached.
+        """Tell whether the node that refused a framed append must forward it over HTTP: it knows no
+        leader yet, or one that this client has not reached.
         """
         if not isinstance(failure, NoLeader):
             return False
@@ -315,17 +316,15 @@ class ClusterCaller:
         )
 
     def learn(self, cluster: ClusterInfo) -> None:
-        """Take over who the members are, so that writes go to the leader directly, and what all of
-        them understand.
-        """
+        """Remember the members, so that writes go straight to the leader, and the feature level."""
         members = [(node.id, node.http) for node in cluster.nodes]
         self._endpoints.learn(members, cluster.leader, cluster.term, cluster.applied_index)
         self.session.feature_level = max(self.session.feature_level, cluster.feature_level or 0)
 
     async def _cluster_at(self, node: str, timeout_s: float) -> ClusterInfo | None:
-        """Return what `node` says about the cluster, None if it says something else.
+        """Return `node`'s view of the cluster, or None if it answers something else.
 
-        Raises ConnectionError if it says nothing in time, or belongs to another cluster.
+        Raises ConnectionError if it does not answer in time, or belongs to another cluster.
         """
         call = Call("GET", wire.path_of("v1", "cluster"))
         try:
@@ -342,7 +341,7 @@ class ClusterCaller:
             raise ConnectionError(str(error)) from error
 
     async def close(self) -> None:
-        """Close the connections. What waits for an answer ends soon, with ClientUnusable."""
+        """Close the connections. Calls that wait for an answer end soon, with ClientUnusable."""
         self.lifetime.end()
         await self._watch.close()
         await self._framed.close()
@@ -372,5 +371,5 @@ def _ends(call: Call, failure: CuteError) -> bool:
 
 
 def _share_ms(timeout_s: float) -> int:
-    """Return how long the node may take of an attempt's time."""
+    """Return the `timeout_ms` that a node gets of an attempt's time."""
     return min(60_000, max(1, int(timeout_s * SERVER_SHARE * 1000)))

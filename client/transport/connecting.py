@@ -12,10 +12,10 @@ from aiohappyeyeballs import start_connection
 
 CONNECT_TIMEOUT_S: Final = 2.0
 NEXT_ADDRESS_S: Final = 0.25
-"""How long a name's first address is tried alone, before its next one is, too."""
+"""Head start of a name's first address, before its next one is tried too."""
 _PROBES: Final = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 2}
-"""A machine that has gone without a word is noticed within 3 s, also where a request waits there.
-The other one's system answers them, however busy its programs are.
+"""TCP keepalive options: a machine that vanishes is noticed within 3 s, even while a request waits
+there. The peer's kernel answers the probes, however busy its programs are.
 """
 
 P = TypeVar("P", bound=asyncio.BaseProtocol)
@@ -24,12 +24,12 @@ P = TypeVar("P", bound=asyncio.BaseProtocol)
 async def connected(
     protocol: Callable[[], P], host: str, port: int, trust: ssl.SSLContext | None
 ) -> P:
-    """Return a protocol that is connected, with TLS if it says whom to `trust`.
+    """Return a connected `protocol`, with TLS if `trust` is given.
 
-    Raises OSError, which TimeoutError is one of.
+    Raises OSError, including TimeoutError.
     """
     loop = asyncio.get_running_loop()
-    # Systems wait 5 s for a name server that is down before they ask the next.
+    # Outside the time limit: resolvers wait 5 s for a dead name server before they ask the next.
     addresses = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     async with asyncio.timeout(CONNECT_TIMEOUT_S):
         connection = await start_connection(addresses, happy_eyeballs_delay=NEXT_ADDRESS_S)
@@ -41,7 +41,7 @@ async def connected(
 
 
 def _have_probed(connection: socket.socket) -> None:
-    """Have the system ask the other one's whether it is there, while nothing comes."""
+    """Turn TCP keepalive on."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in _PROBES.items():
         if (option := getattr(socket, name, None)) is not None:  # not every system has all

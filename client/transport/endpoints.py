@@ -1,10 +1,10 @@
 """The nodes a client knows, and which to ask next. Pure: the time comes in as an argument.
 
 - A URL that was given stays for ever: nodes may advertise addresses this client cannot reach.
-- A URL that was learnt from `/v1/cluster` is used while the cluster lists it. Who was given https
-  alone asks nobody by http: tokens and records would go in the clear.
+- A URL that was learnt from `/v1/cluster` is used while the cluster lists it. A client that was
+  given only https URLs uses no http one: tokens and records would go in the clear.
 - A node that failed is set aside, and so is one that was only heard of. No call waits for it while
-  there are others: it is asked beside them, now and then, and comes back when it answers.
+  there are others: it is probed in the background, and comes back when it answers.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from ..arguments import checked_items
 ASIDE_S_FIRST = 1.0
 ASIDE_S_MAX = 30.0
 LEARN_S = 30.0
-"""How often somebody who uses the cluster asks who its members are."""
+"""Interval at which a client in use refreshes the list of members."""
 LEARN_S_IN_TROUBLE = 5.0
-"""… after a node failed, or an unknown one was named as the leader."""
+"""Interval of that refresh after a node failed, or an unknown one was named as the leader."""
 
 
 @dataclass(slots=True)
@@ -31,18 +31,17 @@ class _Endpoint:
     given: bool
     is_aside: bool
     ask_at: float = 0.0
-    """When to ask it whether it is there, if it is set aside."""
+    """Time of the next probe, if the node is set aside."""
     failures: int = 0
     is_lonely: bool = False
-    """It said last that it knows no leader: it may have been removed, and show an old state."""
+    """True if the node knew no leader when last asked: it may have been removed, and be stale."""
 
 
 class Endpoints:
     def __init__(self, urls: Sequence[str] | str, scheme: str = "http") -> None:
-        """Take base URLs, or texts of several with commas between, as CUTE_SERVER has them; those
-        of HOST:PORT alone mean `scheme`.
+        """Take base URLs, or comma-separated lists like CUTE_SERVER; HOST:PORT gets `scheme`.
 
-        Raises TypeError or ValueError for anything else, and if there is none.
+        Raises TypeError or ValueError for anything else, and if there is no URL.
         """
         texts = checked_items("urls", urls, str)
         given = [url for text in texts for url in text.split(",") if url.strip()]
@@ -52,17 +51,17 @@ class Endpoints:
         self._endpoints = {url: _Endpoint(url, given=True, is_aside=False) for url in wanted}
         self._is_secret = all(url.startswith("https:") for url in wanted)
         self._url_of: dict[str, str] = {}
-        """The members' addresses, by their ids."""
+        """The members' base URLs by their ids."""
         self._members_index = 0
-        """How much of its log the node had applied that told the members."""
+        """Raft index that the node had applied whose list of members is in use."""
         self._leader: str | None = None
         self._preferred: str | None = None
         self._term = 0
         self._learnt_at = float("-inf")
         self._is_in_trouble = False
-        """Something failed since."""
+        """True if a node has failed or declined since the last refresh."""
         self._turn = 0
-        """How often somebody was asked for the members."""
+        """Number of refreshes so far, which picks the node for the next one."""
 
     @property
     def urls(self) -> list[str]:
@@ -70,15 +69,15 @@ class Endpoints:
 
     @property
     def term(self) -> int:
-        """The newest of which a leader is known; 0 before the first."""
+        """The newest Raft term with a known leader; 0 before the first."""
         return self._term
 
     def candidates(self, *, leader_first: bool) -> list[str]:
         """Return the URLs to ask, best first: all that are not set aside, or else every one.
 
-        The best is the leader if wanted and known, then whoever knows one, the node that answered
-        last, and members before those that the cluster does not list, in the order they were given.
-        Of those set aside it is the one due soonest.
+        The order is: the leader if wanted and known, nodes that know a leader, the node that
+        answered last, members before unlisted nodes, then the order given. Among nodes that are set
+        aside, the one whose probe is due soonest comes first.
         """
         leader = self._leader_url if leader_first else None
         members = self._url_of.values()
@@ -94,18 +93,16 @@ class Endpoints:
         return [endpoint.url for endpoint in sorted(usable or known, key=rank)]
 
     def take_over(self, other: Endpoints) -> None:
-        """Know all that another one knows."""
+        """Replace this object's state with a copy of `other`'s."""
         vars(self).update(deepcopy(vars(other)))
 
     def is_given(self, url: str) -> bool:
-        """Tell whether the caller named this URL; a learnt one may be somebody else's by now."""
+        """Tell whether the user gave this URL; a learnt one may belong to a stranger by now."""
         endpoint = self._endpoints.get(url)
         return endpoint is not None and endpoint.given
 
     def forget_cluster(self) -> None:
-        """The nodes belong to another cluster now, or to one that was set back: who its members are
-        is not known, nor who leads, nor any term.
-        """
+        """Forget members, leader and term, because the cluster was replaced or restored."""
         self._url_of, self._members_index, self._leader, self._term = {}, 0, None, 0
         self._learnt_at = float("-inf")
 
@@ -119,12 +116,12 @@ class Endpoints:
 
     @property
     def is_leader_in_reach(self) -> bool:
-        """Writes may go to the leader itself; else another node has to pass them on."""
+        """True if writes can go to the leader itself; else another node must forward them."""
         leader = self._endpoints.get(self._leader_url or "")
         return leader is not None and not leader.is_aside
 
     def leads(self, node: str, url: str) -> None:
-        """Take over that `node`, at `url`, is the leader."""
+        """Note that `node`, at `url`, is the leader."""
         self._leader = node
         try:
             known = self._url_of[node] = base_url(url)
@@ -137,7 +134,7 @@ class Endpoints:
             self._endpoints[url] = _Endpoint(url, given=False, is_aside=True)
 
     def answered(self, url: str, leader: str | None, term: int = 0) -> None:
-        """Note that the node at `url` answered and which node it holds for the leader of `term`."""
+        """Note that the node at `url` answered, and named `leader` as the leader of `term`."""
         self._preferred = url
         self._leader = leader or None
         if leader and term > self._term:
@@ -148,8 +145,9 @@ class Endpoints:
             endpoint.is_lonely = not leader
 
     def is_there(self, url: str, now: float, *, is_lonely: bool = False) -> None:
-        """Note that the node at `url` answered a question beside the calls, and whether it knew no
-        leader. If it is set aside, its time is over, unless it was asked too soon.
+        """Note that the node at `url` answered a probe, and whether it knew no leader.
+
+        A node that is set aside comes back, unless the probe came before it was due.
         """
         if endpoint := self._endpoints.get(url):
             endpoint.is_lonely = is_lonely
@@ -158,16 +156,14 @@ class Endpoints:
                 endpoint.is_aside = False
 
     def is_still_away(self, url: str, now: float) -> None:
-        """Note that the node at `url` did not answer a question beside the calls, which proves
-        nothing against one that is in use.
-        """
+        """Note an unanswered probe of `url`; it counts only against a node that is set aside."""
         endpoint = self._endpoints.get(url)
         if endpoint is not None and endpoint.is_aside:
             self.failed(url, now)
 
     def declined(self, url: str, now: float) -> None:
         """Note that the node at `url` is alive but cannot serve now: the next call asks another,
-        and who is set aside may be of use.
+        and nodes that are set aside are probed soon.
         """
         if self._preferred == url:
             self._preferred = None
@@ -181,10 +177,9 @@ class Endpoints:
             self.failed(self._preferred, now)
 
     def failed(self, url: str, now: float) -> None:
-        """Set `url` aside, and ask it after 1 s at first, twice as long with every further failure,
-        30 s at most.
+        """Set `url` aside, to be probed after 1 s, doubling with each failure up to 30 s.
 
-        What fails before it is asked was sent together with what failed first, and does not count.
+        A failure before the probe is due does not count: that request was sent with the first one.
         """
         if self._preferred == url:
             self._preferred = None
@@ -197,10 +192,10 @@ class Endpoints:
             endpoint.ask_at = now + pause
 
     def due(self, now: float) -> list[str]:
-        """Return whom to ask about the cluster, beside all calls: those whose time aside is over,
-        and one of the others if it is time to learn who the members are.
+        """Return the URLs to probe now: those whose time aside is over, and one of the others if
+        the list of members is due for a refresh.
 
-        Each has its turn with that: a node that was removed does not know who came later.
+        Nodes take turns with the refresh: a removed node does not know the members that came later.
         """
         known = self._endpoints.values()
         due = [endpoint.url for endpoint in known if endpoint.is_aside and endpoint.ask_at <= now]
@@ -219,11 +214,10 @@ class Endpoints:
         term: int = 0,
         index: int = 0,
     ) -> None:
-        """Take over the ids and URLs that `/v1/cluster` lists at a node that has applied its log up
-        to `index`; unusable URLs are left out.
+        """Take the ids and URLs that `/v1/cluster` lists at a node that has applied the Raft index
+        `index`; unusable URLs are left out.
 
-        A node that was removed, or lags, may list the members of long ago: what a newer one has
-        told stays.
+        A removed or lagging node may list outdated members, so a list from a higher index stays.
         """
         if leader and term >= self._term:
             self._leader, self._term = leader, term
@@ -234,7 +228,7 @@ class Endpoints:
         for node, url in nodes:
             try:
                 self._url_of[node] = base_url(url or "")
-            except ValueError:  # a node that has just started has not heard of it yet
+            except ValueError:  # a node that has just started does not know its peers' URLs yet
                 if node in before:
                     self._url_of[node] = before[node]
         listed = set(self._url_of.values())
@@ -248,16 +242,16 @@ class Endpoints:
 
 
 def base_url(url: str, scheme: str = "http") -> str:
-    """Return `url` without a trailing slash; HOST:PORT alone means `scheme`.
+    """Return `url` without a trailing slash; a bare HOST:PORT gets `scheme`.
 
-    Raises ValueError if it is none of http or https.
+    Raises ValueError if it is no http or https base URL.
     """
     text = url.strip().rstrip("/")
     if "://" not in text and re.search(r":\d+$", text):
         text = f"{scheme}://{text}"
     parts = urlsplit(text)
     try:
-        host = (parts.hostname or "").encode("idna")  # as systems ask for it
+        host = (parts.hostname or "").encode("idna")  # as the resolver will; may raise
         usable = parts.scheme in ("http", "https") and host and parts.port != 0
     except ValueError:
         usable = False

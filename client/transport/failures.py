@@ -1,4 +1,4 @@
-"""What may become of one attempt at one node, over either protocol."""
+"""The failures of one attempt at one node, over either protocol."""
 
 from __future__ import annotations
 

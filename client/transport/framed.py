@@ -1,7 +1,7 @@
-"""One framed connection to a node: many appends under way at once, and pages that the node pushes.
+"""One framed connection to a node: many appends in flight at once, and pages that the node pushes.
 
-The frames are those of `protocol/frames.py`. NotSent is raised for what was certainly not sent,
-NoAnswer for what may have been carried out.
+The frames are those of `protocol/frames.py`. NotSent is raised for a request that was certainly not
+sent, NoAnswer for one that may have been carried out.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from .failures import NoAnswer, NotSent
 _log = logging.getLogger(__name__)
 
 REFUSED_S = 60.0
-"""How long a node that answered with something else than frames is left to HTTP."""
+"""Time for which only HTTP is used with a node that answered the preamble without frames."""
 SILENT_S = 5.0
-"""How long one that answered nothing is."""
+"""Time for which only HTTP is used with a node that did not answer the preamble."""
 IDLE_S = 300.0
-"""How long a connection may lie idle and still be used: later the node may be closing it."""
+"""Longest idle time after which a connection is reused: later the node may be closing it."""
 CREDIT_BYTES = 1024 * 1024
-"""Bytes of pages that may be under way to one reader."""
+"""Limit of the bytes of pages in flight to one subscriber."""
 SILENCE_S = 0.5
-"""How long an append waits for any byte from the node before its connection is given up."""
+"""Least time that an append waits for any byte from the node before its connection is dropped."""
 _GATHERED_BYTES_MAX = 64 * 1024
 _RECEIVED_BYTES_MAX = 256 * 1024
-"""At a time. For a protocol without a buffer asyncio takes so much memory anew for each answer."""
+"""Size of the receive buffer. Without one, asyncio allocates this much for each answer."""
 
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _receipt_decoder = msgspec.msgpack.Decoder(ReceiptAnswer)
@@ -49,7 +49,7 @@ class NoFrames(Exception):
 
 
 class FramedConnection(asyncio.BufferedProtocol):
-    """Usable from when `hello` is done until the connection is lost."""
+    """A framed connection, usable from when `hello` is done until it is lost."""
 
     def __init__(self, token: str | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -61,14 +61,14 @@ class FramedConnection(asyncio.BufferedProtocol):
         self._buffer = memoryview(bytearray(_RECEIVED_BYTES_MAX))
         self._partial: list[bytes] = []
         self._missing_bytes = 0
-        """Lower bound of what the frame that has begun to come still lacks."""
+        """Lower bound of the bytes that the partly received frame lacks."""
         self._waiting: dict[int, asyncio.Future[ReceiptAnswer | ProblemAnswer]] = {}
         self._subscriptions: dict[int, Subscription] = {}
         self._last_id = 0
         self._outgoing: list[bytes] = []
         self._outgoing_bytes = 0
         self._writable: asyncio.Future[None] | None = None
-        """Set while the connection takes no more; done when it does."""
+        """A future that exists while writing is paused, and is done when it resumes."""
         self._is_greeted = False
         self._cluster: str | msgspec.UnsetType | None = None
         self._is_lost = False
@@ -82,13 +82,11 @@ class FramedConnection(asyncio.BufferedProtocol):
 
     @property
     def cluster(self) -> str | None:
-        """Id of the node's cluster, if it told one."""
+        """Id of the node's cluster, if it sent one."""
         return self._cluster or None
 
     def is_of(self, cluster: str | None) -> bool:
-        """Tell whether the node belongs to `cluster`, as far as anybody can know: an older one does
-        not say.
-        """
+        """Tell whether the node can belong to `cluster`; an older node, which sends no id, can."""
         return cluster is None or self._cluster in (cluster, msgspec.UNSET)
 
     def abort(self) -> None:
@@ -96,7 +94,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         self._transport.abort()
 
     def abort_if_silent(self, since: float) -> None:
-        """Give the connection up if an append has waited since then, and nothing came at all."""
+        """Drop the connection if nothing has arrived after `since`, for `SILENCE_S` at least."""
         if self._heard_at < since and monotonic() - since >= SILENCE_S:
             self.abort()
 
@@ -109,7 +107,7 @@ class FramedConnection(asyncio.BufferedProtocol):
     async def append(
         self, head: bytes, batch: bytes, timeout_s: float
     ) -> ReceiptAnswer | ProblemAnswer:
-        """Raises NotSent or NoAnswer, BatchTooLarge for what the node would not take."""
+        """Send an append and return its answer. Raises NotSent, NoAnswer, BatchTooLarge."""
         began = monotonic()
         limit = self.hello.result().frame_bytes_max
         if frames.append_size(head, batch) > limit:
@@ -130,7 +128,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         finally:
             timer.cancel()
             self._waiting.pop(request_id, None)
-            del answer  # if it failed, it knows this frame: a circle that would keep the batch
+            del answer  # a failure's traceback holds this frame: a cycle that keeps the batch
 
     async def _until_writable(self, timeout_s: float) -> None:
         deadline = monotonic() + timeout_s
@@ -142,7 +140,7 @@ class FramedConnection(asyncio.BufferedProtocol):
     def follow(
         self, node: str, stream: str, offset: int | None, after: int | None, stream_id: str | None
     ) -> Subscription:
-        """Raises NotSent."""
+        """Subscribe to `stream`. Raises NotSent."""
         if self._is_lost:
             raise NotSent("the connection was lost")
         request_id = self._last_id = self._last_id % 0xFFFF_FFFF + 1
@@ -152,7 +150,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             CREDIT_BYTES,
             unset if offset is None else offset,
             unset if after is None else after,
-            # An older node would refuse what it does not know.
+            # An older node, which names no cluster, would refuse the unknown field.
             unset if stream_id is None or self._cluster is unset else stream_id,
         )
         subscription = self._subscriptions[request_id] = Subscription(self, node, request_id)
@@ -160,7 +158,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         return subscription
 
     def tell(self, frame: bytes) -> None:
-        """Send what has no answer of its own; these are few and small."""
+        """Send a frame that has no answer, without flow control: these are few and small."""
         if not self._is_lost:
             self._used_at = monotonic()
             self._transport.write(frame)
@@ -170,7 +168,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             self.tell(frames.unfollow_frame(request_id))
 
     def _send(self, frame: bytes) -> None:
-        """Write at once if nothing else is under way, or enough; else with what comes soon."""
+        """Write now if the connection is idle or enough is queued; else in the loop's next turn."""
         if not self._outgoing and self._waiting:
             self._loop.call_soon(self._flush)
         self._outgoing.append(frame)
@@ -189,7 +187,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             answer.set_exception(NoAnswer(f"no answer within {timeout_s:.1f} s"))
         self.abort_if_silent(began)
 
-    # ---- what asyncio calls
+    # ---- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -220,7 +218,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         if subscription is not None and kind in (frames.PAGE, frames.PROBLEM):
             subscription.take(frame)
         elif kind == frames.PAGE:
-            pass  # it was on its way when the reader left
+            pass  # it was on its way when the subscriber left
         elif kind == frames.RECEIPT or (kind == frames.PROBLEM and frame.request_id):
             decoder = _receipt_decoder if kind == frames.RECEIPT else _problem_decoder
             answer = self._waiting.get(frame.request_id)
@@ -244,7 +242,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             raise MalformedFrame(f"kind {kind} is not expected here")
 
     def _show_token(self) -> None:
-        """Without one HTTP is asked, which says what is wrong."""
+        """Send the token; without one fall back to HTTP, whose refusal says what is wrong."""
         if self._token is None:
             self.hello.set_exception(NoFrames("the node needs a token", REFUSED_S))
             self.abort()
@@ -265,7 +263,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         if not self.hello.done():
             self.hello.set_exception(NoFrames(reason, SILENT_S))
         if not self.hello.cancelled():
-            self.hello.exception()  # who opened it may not have waited for it
+            self.hello.exception()  # mark it retrieved: the opener may have stopped waiting
         for answer in self._waiting.values():
             if not answer.done():
                 answer.set_exception(NoAnswer(reason))
@@ -285,18 +283,18 @@ class Subscription:
         self._request_id = request_id
         self._pages: deque[bytes] = deque()
         self._taken_bytes = 0
-        """Taken since credit was given last."""
+        """Bytes of pages taken since credit was last given."""
         self._end: Exception | None = None
         self._waiter: asyncio.Future[None] | None = None
 
     @property
     def has_page(self) -> bool:
-        """One has come already, or the end."""
+        """True if a page, or the subscription's end, has already arrived."""
         return bool(self._pages) or self._end is not None
 
     @property
     def beat_s(self) -> float:
-        """How often a page comes, were it an empty one."""
+        """Longest interval between two pages, empty ones included."""
         return self._connection.hello.result().beat_ms / 1000
 
     async def page(self, patience_s: float) -> tuple[PageHead, bytes]:
@@ -345,11 +343,11 @@ class Subscription:
 
     def close(self) -> None:
         self._connection.unfollow(self._request_id)
-        self._end = None  # once raised, it knows this subscription: as in `append`
+        self._end = None  # once raised, its traceback holds this subscription: a cycle
 
 
 def failure_in(answer: ProblemAnswer) -> CuteError:
-    """Return the failure that a node tells."""
+    """Return the exception for a PROBLEM frame."""
     status, retry_after_s = answer.problem.get("status"), answer.retry_after_s
     return wire.failure_of(
         status if isinstance(status, int) else 500,

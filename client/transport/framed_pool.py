@@ -30,7 +30,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class FramedAppend:
-    """An append as a frame says it, but for its timeout."""
+    """The head of an append frame, without its timeout."""
 
     stream: str
     if_offset: int | None = None
@@ -53,7 +53,7 @@ class FramedAppend:
 
 @dataclass(frozen=True, slots=True)
 class FramedAnswer:
-    """What a node answered to an append, with the members of an `HttpAnswer` that a caller uses."""
+    """A node's answer to a framed append, with the interface of an `HttpAnswer`."""
 
     node: str
     answer: ReceiptAnswer | ProblemAnswer
@@ -72,11 +72,11 @@ class FramedAnswer:
         return 1 if isinstance(self.answer, ProblemAnswer) else self.answer.partitions
 
     def failure(self) -> CuteError | None:
-        """Return the failure that it tells, None for a receipt."""
+        """Return the answer's failure, or None for a receipt."""
         return None if isinstance(self.answer, ReceiptAnswer) else failure_in(self.answer)
 
     def shape(self) -> dict[str, Any]:
-        """Return the receipt, if it is one."""
+        """Return the receipt's fields; the answer must be a receipt."""
         assert isinstance(self.answer, ReceiptAnswer)
         return self.answer.receipt
 
@@ -85,7 +85,7 @@ class FramedPool:
     """The framed connections to all nodes; used on one event loop."""
 
     def __init__(self, trust: ssl.SSLContext | None = None, token: str | None = None) -> None:
-        """`trust` is for https; None: what the system trusts."""
+        """`trust` is the TLS context for https; None for the system's CAs."""
         self._trust = trust
         self._token = token
         self._connections: dict[str, FramedConnection] = {}
@@ -128,7 +128,7 @@ class FramedPool:
         if connection is None or connection.is_of(cluster):
             return connection
         if connection.cluster is None:
-            connection.abort()  # it may know by the next time
+            connection.abort()  # the node may know its cluster by the next connection
         return None
 
     async def _any(self, node: str, timeout_s: float) -> FramedConnection | None:
@@ -149,18 +149,18 @@ class FramedPool:
         try:
             return opening.result()
         finally:
-            del opening  # if it failed, it knows this frame: a circle
+            del opening  # a failure's traceback holds this frame: a cycle
 
     def _end_opening(self, node: str, opening: asyncio.Task[FramedConnection | None]) -> None:
         del self._opening[node]
         if not opening.cancelled():
-            opening.exception()  # who asked may not have waited for it
+            opening.exception()  # mark it retrieved: the caller may have stopped waiting
 
     async def _open(self, node: str) -> FramedConnection | None:
         """Connect and wait for the node's greeting. Raises NotSent."""
         url = urlsplit(node)
         if url.path:
-            self._http_only_until[node] = float("inf")  # a proxy's, which speaks HTTP alone
+            self._http_only_until[node] = float("inf")  # a path means a proxy, which speaks HTTP
             return None
         assert url.hostname is not None
         tls = trust_now(self._trust) if url.scheme == "https" else None
@@ -189,7 +189,7 @@ class FramedPool:
         return connection
 
     def doubt(self, node: str, since: float) -> None:
-        """Give the connection up if nothing has come since a while ago: another may find a way."""
+        """Drop `node`'s connection if it has been silent after `since`: a new one may work."""
         connection = self._connections.get(node)
         if connection is not None:
             connection.abort_if_silent(since)

@@ -29,23 +29,23 @@ from .failures import NoAnswer, NotSent
 from .trust import reason_of, trust_now
 
 ENDS_TLS: Final = sys.version_info < (3, 12, 7)
-"""Whoever asks nodes through aiohttp has to have it end connections that timed out: asyncio leaves
-them open if its event loop ends before. With a newer Python aiohttp refuses to.
+"""True if aiohttp must be told to close TLS connections that timed out: asyncio leaves them open if
+its event loop ends first. With a newer Python aiohttp refuses that option.
 """
 IDLE_S: Final = 15.0
-"""How long a connection may lie idle and still be used: later the node may be closing it."""
+"""Longest idle time after which a connection is reused: later the node may be closing it."""
 HEAD_BYTES_MAX: Final = 64 * 1024
 RECEIVED_BYTES_MAX: Final = 64 * 1024
-"""Size of a connection's buffer. Without one of its own it takes more anew for each piece."""
+"""Size of a connection's receive buffer. Without one, asyncio allocates more for each read."""
 UNREAD_BYTES_MAX: Final = 64 * 1024
-"""The longest body of which a server that refuses it is trusted to read the rest."""
+"""Largest request body that a server is trusted to read to its end after refusing it."""
 
 
 @dataclass(frozen=True, slots=True)
 class HttpAnswer:
     status: int
     headers: Mapping[str, str]
-    """Names are written Like-This, whatever the node or a proxy made of them."""
+    """Headers, with names written Like-This however the node or a proxy wrote them."""
     body: bytes
     node: str
     """Base URL of the node that was asked."""
@@ -56,39 +56,39 @@ class HttpAnswer:
 
     @property
     def leader(self) -> str | None:
-        """Id of the node that leads, as far as this one knows."""
+        """Id of the leader, as far as the answering node knows."""
         return self.headers.get(wire.LEADER_HEADER)
 
     @property
     def term(self) -> int:
-        """The Raft term this node is in; 0 if it does not tell."""
+        """The answering node's Raft term; 0 if the header is missing."""
         told = self.headers.get(wire.TERM_HEADER, "")
         return int(told) if told.isdecimal() else 0
 
     @property
     def cluster(self) -> str | None:
-        """Id of the node's cluster; None if it does not tell."""
+        """Id of the node's cluster; None if the header is missing."""
         return self.headers.get(wire.CLUSTER_HEADER)
 
     @property
     def partitions(self) -> int:
-        """How many the stream has that was asked for; 1 if it does not tell."""
+        """Number of partitions of the stream in the request; 1 if the header is missing."""
         told = self.headers.get(wire.PARTITIONS_HEADER, "")
         return int(told) if told.isdecimal() else 1
 
     def failure(self) -> CuteError | None:
-        """Return the failure that it tells, None for a 2xx."""
+        """Return the answer's failure, or None for a 2xx."""
         return wire.error_from(self.status, self.headers, self.body)
 
     def shape(self) -> Any:
-        """Return what is in its body. Raises MalformedAnswer."""
+        """Return the parsed body. Raises MalformedAnswer."""
         if self.content_type.partition(";")[0].strip().lower() == wire.BATCHES:
             return StoredBatches(self.headers, self.body)
         return wire.decode_body(self.content_type, self.body)
 
 
 class Destination(NamedTuple):
-    """Where the requests to a node go, from its base URL."""
+    """A node's base URL, taken apart for requests."""
 
     host: str
     port: int
@@ -130,7 +130,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     @property
     def is_usable(self) -> bool:
-        """Another request may be sent."""
+        """True if another request may be sent."""
         is_free = self._http.our_state is h11.IDLE and not self._transport.is_closing()
         is_sent = self._transport.get_write_buffer_size() == 0  # else the answer came early
         return is_free and is_sent and monotonic() - self._used_at < IDLE_S
@@ -144,16 +144,16 @@ class HttpConnection(asyncio.BufferedProtocol):
         try:
             response, content = await answer
             if response.status_code >= 300 and len(body) > UNREAD_BYTES_MAX:
-                self.abort()  # it may have come before the body was sent, which TLS does not tell
+                self.abort()  # the answer may have come before the body was sent; TLS hides that
             return response, content
         finally:
             self._answer = None
-            del answer  # if it failed, it knows this frame: a circle that would keep the body
+            del answer  # a failure's traceback holds this frame: a cycle that keeps the body
 
     def abort(self) -> None:
         self._transport.abort()
 
-    # ---- what asyncio calls
+    # ---- asyncio's callbacks
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)
@@ -163,7 +163,7 @@ class HttpConnection(asyncio.BufferedProtocol):
 
     def buffer_updated(self, nbytes: int) -> None:
         if self._answer is None or self._answer.done():
-            self.abort()  # nobody asked
+            self.abort()  # bytes that no request asked for
             return
         self._http.receive_data(self._buffer[:nbytes])  # type: ignore[arg-type]  # any bytes
         self._take_events(self._answer)
@@ -172,10 +172,10 @@ class HttpConnection(asyncio.BufferedProtocol):
         self.closed.set()
         if self._answer is not None and not self._answer.done():
             if exc is None and self._response is not None:
-                self._http.receive_data(b"")  # which may be how its body ends
+                self._http.receive_data(b"")  # the close may be what ends the body
                 self._take_events(self._answer)
             if not self._answer.done():
-                kind = NoAnswer if isinstance(exc, TimeoutError) else Lost  # its machine has gone
+                kind = NoAnswer if isinstance(exc, TimeoutError) else Lost  # keepalive failed
                 self._answer.set_exception(kind(str(exc or "the connection was closed")))
 
     def _take_events(self, answer: asyncio.Future[tuple[h11.Response, bytes]]) -> None:
@@ -197,7 +197,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._response, self._body = None, []
         self._used_at = monotonic()
         is_over = self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
-        if is_over and not self._http.trailing_data[0]:  # it would be taken for the next answer
+        if is_over and not self._http.trailing_data[0]:  # extra bytes would pass for an answer
             self._http.start_next_cycle()
 
 
@@ -206,11 +206,11 @@ class HttpPool:
     """The HTTP connections to all nodes; used on one event loop."""
 
     trust: ssl.SSLContext | None = None
-    """For https; None: what the system trusts."""
+    """The TLS context for https; None for the system's CAs."""
     token: str | None = None
     _open: WeakSet[HttpConnection] = field(default_factory=WeakSet, init=False)
     _idle: dict[str, deque[HttpConnection]] = field(default_factory=dict, init=False)
-    """The one that was used last is at the end."""
+    """Idle connections by node, the most recently used last."""
     _closed: bool = field(default=False, init=False)
 
     async def request(
@@ -225,8 +225,8 @@ class HttpPool:
     ) -> HttpAnswer:
         """Send one request and read its whole answer within `timeout_s`.
 
-        Redirects are not followed. Raises NotSent, also where something else than a node answers
-        that it will not do it; NoAnswer; ClientUnusable after `close`.
+        Redirects are not followed. Raises NotSent, also if a server that is no node answers without
+        a possible side effect; NoAnswer; ClientUnusable after `close`.
         """
         place = destination_of(node)
         headers = {**place.headers, **headers}
@@ -274,7 +274,7 @@ class HttpPool:
             idle.popleft().abort()
 
     async def _connect(self, place: Destination, timeout_s: float) -> HttpConnection:
-        """Raises NotSent."""
+        """Open a connection. Raises NotSent."""
         trust = trust_now(self.trust) if place.is_secured else None
         try:
             async with asyncio.timeout(timeout_s):
@@ -297,7 +297,7 @@ class HttpPool:
 
 
 def _answer_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
-    """Raises NotSent if something else than a node says that it will not do it."""
+    """Return a response as an answer. Raises NotSent if it is no node's, and had no effect."""
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501
     if wire.NODE_HEADER not in headers and not may_be_done:

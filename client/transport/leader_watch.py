@@ -1,19 +1,19 @@
-"""The watch over the cluster: it asks who leads and who is there, beside all calls.
+"""The leader watch: background probes that find out who leads and which nodes are reachable.
 
-Now and then, while the client is used, one node is asked who the members are, and those that were
-set aside whether they are back (`endpoints.py`).
+While the client is in use, one node is asked for the members now and then, and nodes that were set
+aside are probed (`endpoints.py`).
 
-An answer that does not come may mean that the node hangs, or that it has much to do. To tell these
-apart, all nodes are asked about the cluster while an attempt waits for long: one question a node at
-a time, however many attempts wait. An attempt is given up, to be repeated elsewhere, when
+A missing answer may mean that the node hangs, or that it is busy. To tell these apart, all nodes
+are probed while an attempt waits for long: one probe a node at a time, however many attempts wait.
+An attempt is given up, to be repeated elsewhere, when
 
 - another node names another leader, of a newer term than was known when the attempt was sent: the
-  node asked leads no more, or passed the attempt on to one that does not;
-- the node asked says nothing at all for a while, and another node does. A write waits longer for
-  the one that still leads: whoever else is asked passes it on to the same node.
+  node asked leads no more, or forwarded the attempt to one that does not;
+- the node asked is silent for a while, and another node answers. A write waits longer for a node
+  that still leads: any other node would forward it there.
 
-A node that leads, and answers whatever else, is waited for: to repeat what it is working on makes
-more work for it. Who follows a stream waits in the same way for its next page.
+A leader that answers anything else is waited for: repeating what it is working on only adds to its
+load. A subscriber waits for its next page in the same way.
 """
 
 from __future__ import annotations
@@ -32,41 +32,41 @@ from .endpoints import Endpoints, base_url
 _log = logging.getLogger(__name__)
 
 WAITED_S = 0.25
-"""How long an attempt waits before the nodes are asked."""
+"""Time that an attempt waits before the nodes are probed."""
 PERIOD_S = 0.1
-"""Shortest time between two questions to a node."""
+"""Shortest time between two probes of a node."""
 SILENT_S = 1.0
-"""A node that says nothing for so long is left for another one."""
+"""Silence after which a node is left for another one."""
 LEADER_SILENT_S = 2.0
-"""As much for a write, as long as nobody else leads."""
+"""Silence after which a write leaves a node, as long as no other node leads."""
 ASKED_MAX = 8
-"""Nodes asked at the same time."""
+"""Maximum number of nodes that are probed at once."""
 ANSWER_S = 5.0
-"""How long a node may take to answer while nobody waits for it."""
+"""Time limit of a probe while no attempt waits for it."""
 
 
 @dataclass(slots=True, eq=False)
 class Waiting:
-    """One attempt."""
+    """One attempt that waits for its answer."""
 
     node: str
     since: float
-    """When it was sent, and how long the node may hold it back beyond that."""
+    """Time from which the answer is due: when the attempt was sent, plus a long poll's wait."""
     term: int
-    """The newest of which a leader was known when it was sent."""
+    """The newest Raft term with a known leader when the attempt was sent."""
     writes: bool
     give_up: Callable[[str], None]
-    """Ends it, for a reason."""
+    """A function that ends the attempt, given the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a node says about the cluster."""
+    """One node's view of the cluster."""
 
     node: str
     term: int
     leader: str | None
-    """Base URL of the node that leads, as far as that one knows."""
+    """Base URL of the leader, as far as that node knows."""
 
 
 def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
@@ -82,9 +82,9 @@ def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -
 
 
 class LeaderWatch:
-    """Used on one event loop. `ask(node, timeout_s)` returns what the node says about the cluster,
-    None if it says something else; it raises ConnectionError if the node says nothing. `learn` is
-    told what a node says.
+    """The prober of one client, used on one event loop. `ask(node, timeout_s)` returns the node's
+    view of the cluster, or None for another answer, and raises ConnectionError if there is none.
+    `learn` is called with each view.
     """
 
     def __init__(
@@ -100,7 +100,7 @@ class LeaderWatch:
         self._heard_at: dict[str, float] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._looks_at = 0.0
-        """When the timer ends."""
+        """Time at which `_timer` fires."""
         self._looked_around_at = float("-inf")
         self._asking: dict[str, asyncio.Task[None]] = {}
 
@@ -108,8 +108,8 @@ class LeaderWatch:
     def over(
         self, node: str, give_up: Callable[[str], None], *, hold_s: float, writes: bool
     ) -> Iterator[None]:
-        """Watch over an attempt at `node`, which may hold it back for `hold_s`: `give_up` is called
-        with the reason if it is in vain.
+        """Watch an attempt at `node`, which may delay its answer by `hold_s`; call `give_up` with
+        the reason if waiting is in vain.
         """
         since = monotonic() + hold_s
         waiting = Waiting(node, since, self._endpoints.term, writes, give_up)
@@ -121,13 +121,13 @@ class LeaderWatch:
             self._waiting.pop(waiting, None)
 
     def heard(self, node: str) -> None:
-        """The node said something."""
+        """Note that `node` has answered."""
         now = self._heard_at[node] = monotonic()
         if now - self._looked_around_at >= PERIOD_S:
             self._look_around(now)
 
     def _look_around(self, now: float) -> None:
-        """Ask those of whom it is time to hear."""
+        """Probe the nodes that are due."""
         self._looked_around_at = now
         for due in self._endpoints.due(now):
             self._ask_beside(due, ANSWER_S)
@@ -141,7 +141,7 @@ class LeaderWatch:
         self._timer = asyncio.get_running_loop().call_later(at - monotonic(), self._look)
 
     def _look(self) -> None:
-        """Ask everybody, if an attempt waits for long and there is another node to go to."""
+        """Probe all nodes, if an attempt has waited long and there is another node to go to."""
         self._timer = None
         if not self._waiting:
             return
@@ -172,7 +172,7 @@ class LeaderWatch:
         if info is not None:
             self._learn(info)
             self._judge(View(node, info.term, _leader_in(info)), now)
-            self._look_around(now)  # it may have named others
+            self._look_around(now)  # the view may list new nodes
 
     def _judge(self, view: View, now: float) -> None:
         for waiting in list(self._waiting):

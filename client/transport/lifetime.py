@@ -1,4 +1,4 @@
-"""Where and how long a client lives: on one event loop, until it is closed."""
+"""A client's lifetime: on one event loop, until it is closed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ..errors import ClientUnusable
 class Lifetime:
     def __init__(self) -> None:
         self._loop: asyncio.AbstractEventLoop | None = None
-        """The first that the client was used on: its connections belong to that."""
+        """The first event loop that the client was used on, which owns its connections."""
         self._end = asyncio.Event()
 
     def check_loop(self) -> asyncio.AbstractEventLoop:

@@ -1,4 +1,4 @@
-"""When to try again, and what a failure means after earlier attempts: pure, never sleeps.
+"""The retry policy, and the meaning of a failure after earlier attempts. Pure, never sleeps.
 
 The rule that keeps the promise "refused means certainly not written": once one attempt may have
 reached the leader, a later refusal says only that *this* attempt had no effect. The earlier one
@@ -28,7 +28,7 @@ from ..errors import (
 )
 
 _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarge)
-"""Refusals that the same bytes meet every time they are judged."""
+"""Refusals that every attempt with the same bytes would get."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +39,7 @@ class Backoff:
     longest_s: float = 1.0
 
     def pause_s(self, rounds: int, *, draw: Callable[[], float] = random.random) -> float:
-        """Return the pause after `rounds` rounds over all nodes: half of it fixed, half drawn."""
+        """Return the pause after `rounds` rounds over all nodes: half fixed, half random."""
         longest = min(self.longest_s, self.first_s * 2.0 ** min(rounds, 16))
         return longest * (0.5 + 0.5 * draw())
 
@@ -51,19 +51,18 @@ class Attempts:
     deadline: float
     rounds: int = 0
     unanswered: bool = False
-    """An attempt may have been carried out though no answer told so."""
+    """True if an attempt may have been carried out without an answer that says so."""
     cluster: str | None = None
-    """The only cluster that may carry it out: it gave the producer or the lease. None: any."""
+    """The only cluster that may carry the call out, as issuer of its producer or lease; or None."""
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
 
 
 def is_worth_repeating(failure: CuteError) -> bool:
-    """Tell whether another attempt, perhaps at another node, may end otherwise.
+    """Tell whether another attempt, perhaps at another node, may end differently.
 
-    That is what the failure's class calls `retryable`, but for a full disk: to clear it takes
-    longer than a call.
+    That is `retryable` of the failure's class, except for a full disk, which outlasts a call.
     """
     return type(failure).retryable and not isinstance(failure, DiskFull)
 
@@ -105,7 +104,7 @@ def unknown(failure: CuteError) -> OutcomeUnknown:
 def final(
     failure: CuteError, attempts: Attempts, told: Mapping[str, str], *, writes: bool
 ) -> CuteError:
-    """Return the failure of a call whose deadline has come; `told` has what came of each node."""
+    """Return the failure of a call at its deadline; `told` has each node's last failure."""
     if writes and attempts.unanswered:
         return unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):

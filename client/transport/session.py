@@ -1,4 +1,4 @@
-"""What a client remembers of its cluster: which one it is, and how much of its log it has seen."""
+"""A client's session: the cluster's id, and how much of its log the client has seen."""
 
 from __future__ import annotations
 
@@ -10,27 +10,27 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Session:
-    """Begins anew when the cluster is set up anew, or from a copy, while the client runs on."""
+    """A session, which restarts if the cluster is set up anew or restored while the client runs."""
 
     cluster: str | None = None
-    """The cluster's id; None until a node has told it, which older ones do not."""
+    """The cluster's id; None until a node has sent it, which older ones do not."""
     index: int = 0
     """The session token: the largest Raft index seen. Reads wait until a node has applied it."""
     feature_level: int = 0
-    """The feature level of the cluster, as far as it was heard of; it only rises."""
+    """The highest feature level that the cluster has reported."""
     _heard_at: float = float("-inf")
-    """When a node of the cluster answered last, seconds of the monotonic clock."""
+    """Time of the last answer from a node of the cluster, seconds of the monotonic clock."""
     _other: str | None = None
-    """Another cluster, of which nodes answered."""
+    """Id of another cluster whose nodes have answered."""
     _other_at: float = float("-inf")
 
     def see(self, index: int) -> None:
         self.index = max(self.index, index)
 
     def hear(self, cluster: str | None, now: float, *, may_replace: bool = True) -> bool:
-        """A node of `cluster` answered; return whether that is this session's.
+        """Note an answer from a node of `cluster`; return whether that is this session's cluster.
 
-        Unless it `may_replace` this one, it is a stranger at an address that a node once had.
+        Without `may_replace`, another cluster is only a stranger at a former member's address.
         """
         self.cluster = self.cluster or cluster
         if self.may_be(cluster):
@@ -41,13 +41,11 @@ class Session:
         return False
 
     def may_be(self, cluster: str | None) -> bool:
-        """Tell whether a node of `cluster` is one of this session's, as far as anybody can know."""
+        """Tell whether `cluster` can be this session's; an unknown id matches any."""
         return None in (cluster, self.cluster) or cluster == self.cluster
 
     def follow_cluster(self, since: float) -> bool:
-        """Go on with the other cluster if all nodes that answered since then belong to it; return
-        whether that is so.
-        """
+        """Switch to the other cluster if only its nodes answered after `since`; tell if so."""
         if not self._heard_at < since <= self._other_at:
             return False
         self.begin_anew(f"the nodes belong to cluster {self._other} now")
@@ -55,7 +53,7 @@ class Session:
         return True
 
     def begin_anew(self, reason: str) -> None:
-        """Forget what was seen."""
+        """Forget the session token and the feature level, and log a warning."""
         _log.warning(
             "this client's session is lost, and begins anew",
             extra={"reason": reason, "cluster": self.cluster, "index": self.index},

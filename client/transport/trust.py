@@ -1,4 +1,4 @@
-"""Whom the client takes for a node: who has a certificate for its address from a trusted CA."""
+"""TLS trust: a node must have a certificate for its address from a trusted CA."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from typing import Final
 from weakref import WeakKeyDictionary
 
 _files: Final = WeakKeyDictionary[ssl.SSLContext, tuple[str, int]]()
-"""Where the CAs of a context are from, and when that file was changed last, ns since the epoch."""
+"""Each context's CA file, with its modification time in ns since the epoch."""
 
 
 def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
-    """Trust the CA in a PEM file, and no other. Raises TypeError, ValueError."""
+    """Return a context that trusts only the CA in a PEM file. Raises TypeError, ValueError."""
     from ...common.plain_text import NoPlainText, plain_file  # most clients need none
 
     if not isinstance(ca, str | os.PathLike):
@@ -23,7 +23,7 @@ def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
         named = os.path.expanduser(os.fspath(ca).rstrip("\r\n"))
         with plain_file(named) as path:
             trust = ssl.create_default_context(cafile=path)
-        if os.path.isfile(named):  # what a pipe had is gone
+        if os.path.isfile(named):  # a pipe cannot be read again
             _files[trust] = named, os.stat(named).st_mtime_ns
         return trust
     except (ssl.SSLError, NoPlainText) as error:
@@ -33,10 +33,10 @@ def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
 
 
 def trust_now(own: ssl.SSLContext | None) -> ssl.SSLContext:
-    """Return what to begin a connection with: `own`, or what the system trusts.
+    """Return the context for a new connection: `own`, or one with the system's CAs.
 
     A CA that was added to the file of `own` is trusted from now on, so that a cluster can change
-    its CA while clients run. One that was taken away is trusted until the client ends.
+    its CA while clients run. A removed one stays trusted until the client ends.
     """
     if own is None:
         return system_trust()
@@ -55,12 +55,12 @@ def trust_now(own: ssl.SSLContext | None) -> ssl.SSLContext:
 
 @cache
 def system_trust() -> ssl.SSLContext:
-    """Trust the CAs that the system does. To read them takes a while."""
+    """Return a context with the system's CAs; cached, since reading them is slow."""
     return ssl.create_default_context()
 
 
 def reason_of(error: OSError) -> str:
-    """Return what to tell of a connection that failed, in plain words where it was TLS."""
+    """Return the reason of a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is not to be trusted: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
@@ -69,4 +69,4 @@ def reason_of(error: OSError) -> str:
 
 
 _NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
-"""What OpenSSL makes of an answer in plain text."""
+"""OpenSSL's reasons for an answer in plain text."""

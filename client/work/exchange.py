@@ -1,4 +1,4 @@
-"""What a worker and the cluster tell each other: one request says what is done and takes more."""
+"""A worker's protocol with the cluster: one request reports on jobs and takes more."""
 
 from __future__ import annotations
 
@@ -22,28 +22,28 @@ from ..transport.retry import Attempts
 
 @dataclass(frozen=True, slots=True)
 class Said:
-    """What became of one record that the worker had."""
+    """A worker's report on one job."""
 
     offset: int
     lease: int
-    """Under which it had the record."""
+    """Number of the lease under which the worker holds the job."""
     kind: str
-    """`done`, `failed`, `returned`, `kept`: it still works at it, or `begun`."""
+    """`done`, `failed`, `returned`, `begun`, or `kept` for a job that needs more time."""
     delay_ms: int = 0
     error: str = ""
 
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """Records for a worker."""
+    """The cluster's answer to a worker: new jobs under one lease, and lost ones."""
 
     lease: int
     jobs: list[tuple[int, Record]]
-    """Each with its attempt, 1 at first."""
+    """Pairs of attempt number, from 1, and record."""
     lost: list[int]
-    """Records that other workers got, as this one had them too long."""
+    """Offsets of jobs that other workers got, because this one held them too long."""
     suspects: list[int]
-    """Those of the jobs with which a worker fell silent: to be said `begun` before they are."""
+    """Offsets of jobs with which a worker once fell silent: report `begun` before starting one."""
 
 
 class _LeasedJob(msgspec.Struct):
@@ -64,13 +64,14 @@ class Exchange:
     def __init__(
         self, caller: ClusterCaller, path: str, options: dict[str, object], timeout_s: float
     ) -> None:
-        """`options` are members of every request."""
+        """`options` are fields of every request."""
         self._caller = caller
         self._path = path
         self._options = options
         self._timeout_s = timeout_s
         self.knows_ahead: bool | None = None
-        """The cluster tells records that were begun from others; None: nobody has asked it."""
+        """True if the cluster tells begun jobs from prefetched ones; None before its first answer.
+        """
 
     async def say(
         self,
@@ -81,10 +82,9 @@ class Exchange:
         wait_s: float = 0.0,
         timeout_s: float = 0.0,
     ) -> Taken:
-        """Say what became of records, and take up to `take` more, all of which are begun at once
-        unless `is_ahead`; all may be said again.
+        """Report on jobs and take up to `take` more, which count as begun unless `is_ahead`.
 
-        Raises what `ClusterCaller.call` raises.
+        Every report may be repeated. Raises as `ClusterCaller.call` does.
         """
         body = self._options | _members_of(said)
         if take:

@@ -1,4 +1,4 @@
-"""A record that one worker has to itself."""
+"""A job: a record that one worker holds exclusively."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ LONGEST_PAUSE_S = 300
 
 
 class Job:
-    """Do the work inside of `async with job`, or `with job`: leaving it well says that it is done.
+    """A `record` to process inside `with job` or `async with job`; a normal exit marks it as done.
 
-    An exception there is logged, and the record comes again later, to whichever worker is free:
-    after a second, then two, four …, five minutes at most. If the worker itself ends meanwhile, by
-    `KeyboardInterrupt` or a cancelled task, others get the record at once, and the attempt does not
-    count.
+    An exception in the block is logged and suppressed, and the record comes again, to any free
+    worker: after one second, then two, four …, five minutes at most. `attempt` counts from 1. If
+    the worker itself ends meanwhile, by `KeyboardInterrupt` or a cancelled task, others get the
+    record at once, and the attempt does not count.
     """
 
     __slots__ = (
@@ -47,18 +47,19 @@ class Job:
         ends_at: float,
         end: Callable[[Job, Said], None],
     ) -> None:
-        """`end` is told what became of it, on any thread."""
+        """`end` is called with the job's outcome, on any thread."""
         self.record = record
         self.attempt = attempt
-        """1 at first. A record may have been handed out and not tried, if its worker crashed."""
+        """Number of this attempt, from 1; it may count one in which a crashed worker never began.
+        """
         self.lease = lease
         self.ends_at = ends_at
-        """Nobody else has it before, as `uptime_s` counts."""
+        """End of the job's lease, by `uptime_s`; no other worker gets the job before."""
         self.is_suspect = False
-        """A worker fell silent with it."""
+        """True if a worker fell silent while it held this job."""
         self.is_begun = False
         self.is_noted = False
-        """The cluster knows what became of it."""
+        """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
         self._end = end
 
@@ -67,7 +68,7 @@ class Job:
         return Said(self.record.offset, self.lease, kind, delay_s * 1000, error)
 
     def __enter__(self) -> Self:
-        """Raises LeaseLost if it was had for too long before: another worker may be at it."""
+        """Begin the job. Raises LeaseLost if its lease has ended: another worker may have it."""
         if uptime_s() >= self.ends_at:
             raise LeaseLost(f"the time for the job at offset {self.record.offset} is over")
         self.is_begun = True

@@ -1,4 +1,4 @@
-"""Records with which a worker fell silent before: one of them may crash this one, too."""
+"""Suspects: jobs with which a worker once fell silent, and which may crash this one too."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from .exchange import Said
 from .job import Job
 
 TOGETHER = 100
-"""Suspects that one request calls begun, where no number of attempts makes a dead letter."""
+"""Maximum number of suspects that one request reports as begun, if there are no dead letters."""
 
 
 class Suspects:
-    """Keeps what came with suspects until loops want it, and has the cluster know of each suspect
-    that is begun, before it is.
+    """A queue for jobs that arrived together with suspects. It releases them as loops ask for jobs,
+    and reports each suspect as begun before it is.
     """
 
     def __init__(
@@ -28,13 +28,13 @@ class Suspects:
         say_begun: Callable[[list[Job]], Awaitable[list[Job]]],
         hand_out: Callable[[list[Job]], None],
     ) -> None:
-        """`attempts`: after so many a record becomes a dead letter. `wanted`: how many loops wait.
-        `held`: what the process has; `ended`: what it has to say of these. `say_begun` returns what
-        is still its own.
+        """`attempts` is the number after which a record becomes a dead letter. `wanted` counts the
+        waiting loops. `held` returns the worker's jobs, and `ended` has its unsent reports.
+        `say_begun` reports jobs as begun, and returns those that the worker still holds.
         """
         self.waiting: deque[Job] = deque()
         self.are_there = False
-        """Until all are begun, and a last try is over. Nothing else is begun meanwhile."""
+        """True until all are begun and any last attempt is over; no other job begins meanwhile."""
         self._attempts = attempts
         self._wanted = wanted
         self._held = held
@@ -49,11 +49,11 @@ class Suspects:
         self.look()
 
     def look(self) -> None:
-        """Something changed: a loop waits, a job ended, time passed."""
+        """Wake `run` after a change: a loop waits, a job has ended, or time has passed."""
         self._moved.set()
 
     async def run(self, then: Callable[[], None]) -> None:
-        """Hand them out, for ever; `then` is called each time that there are none any more."""
+        """Hand the jobs out, for ever; call `then` each time that the queue is finished."""
         while True:
             await self._until(lambda: self.are_there)
             while self.waiting:
@@ -71,19 +71,19 @@ class Suspects:
         )
 
     def _unsaid(self) -> set[Job]:
-        """Return those that have ended, of which the cluster hears with the next words."""
+        """Return the jobs that have ended, and will be reported with the next request."""
         return {job for job, _ in [*self._ended]}
 
     def _is_last_try(self, job: Job) -> bool:
-        """May the next crash make it a dead letter? Then it is alone in this process: no other job
-        can be to blame, nor suffer.
+        """Tell whether the next crash may make `job` a dead letter. It then runs alone in this
+        process, so that no other job can be the cause or suffer.
         """
         return job.is_suspect and self._attempts is not None and job.attempt + 1 >= self._attempts
 
     def _next(self) -> list[Job]:
-        """Return a last try, or some that are none."""
-        # A crash counts as an attempt at all of them: more than loops wait for would be to blame
-        # without having run.
+        """Take either one job at its last attempt, or several that are not."""
+        # A crash counts as an attempt at all of them: any more than the waiting loops can take
+        # would be blamed without having run.
         count = TOGETHER if self._attempts is None else self._wanted()
         jobs = [self.waiting.popleft()]
         while self.waiting and len(jobs) < count:
@@ -100,7 +100,7 @@ class Suspects:
             await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
 
     def _is_over(self, job: Job) -> bool:
-        """Does the cluster know how it ended, or hear so together with what is begun next?"""
+        """Tell whether `job`'s outcome is reported, or goes with the next report of `begun`."""
         is_next_said = bool(self.waiting) and self.waiting[0].is_suspect
         return job.is_noted or (is_next_said and job in self._unsaid())
 

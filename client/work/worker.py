@@ -1,4 +1,4 @@
-"""A worker: takes records that a group's workers share, and says what became of them."""
+"""A worker: it takes jobs from a stream that a group shares, and reports their outcomes."""
 
 from __future__ import annotations
 
@@ -23,29 +23,29 @@ from .suspects import Suspects
 _log = logging.getLogger(__name__)
 
 POLL_S = 5.0
-"""How long a node may wait for a record, at most; it has to be short beside the time for a job."""
+"""Longest long poll for jobs; it must be short compared with a job's lease."""
 GATHER_S = 0.01
-"""What ends within so long is said together."""
+"""Time for which outcomes are collected into one report."""
 AHEAD_MAX = 1_000
 IDLE_S = 1.0
-"""Records that were taken ahead, and waited here for longer, are given back."""
+"""Time after which prefetched jobs that no loop has taken are given back."""
 LEAVING_S = 10.0
-"""How long leaving the block may take."""
+"""Time limit of the last report, when the block is left."""
 
 T = TypeVar("T")
 
 
 class Worker:
-    """One of many that share the records of a stream: each record is one worker's at a time.
+    """One of the workers that share a stream: each record is a job of one worker at a time.
 
-    Loop over it for its jobs; several tasks, or threads, may do so at once. It takes as many
-    records ahead as it gets done in a moment, and keeps the time that it has for them from running
-    out. If it crashes or loses the cluster for longer than `ttl`, others get them: a job may be
-    done twice. Records of one key come in their order, one at a time. A job that ends after the
-    worker's block raises ClientUnusable: it is done again.
+    Loop over it for its jobs; several tasks or threads may do so at once. It prefetches as many
+    jobs as it finishes in a moment, and renews their leases. If it crashes, or loses the cluster
+    for longer than `ttl`, other workers get its jobs, so a job may be done twice. Records of one
+    key come in order, one at a time. A job that ends after the worker's block raises
+    ClientUnusable, and is done again.
 
-    The loop raises LeaseLost while a consumer of the group has the stream to itself, UnknownStream,
-    also for that of dead letters, and every other refusal that waiting does not mend.
+    The loop raises LeaseLost while a consumer of the group holds the stream's lease, UnknownStream
+    (also for the stream of dead letters), and every other refusal that is not retryable.
     """
 
     def __init__(
@@ -63,10 +63,10 @@ class Worker:
         self._stream = stream
         self._ttl_s = ttl_s
         self._attempts = attempts
-        """After so many a record becomes a dead letter."""
+        """Number of attempts after which a record becomes a dead letter."""
         self._ready: deque[Job] = deque()
         self._held: dict[Job, None] = {}
-        """All of which it is not said yet what became of them."""
+        """All jobs whose outcome has not been reported."""
         self._ended: deque[tuple[Job, Said]] = deque()
         self._suspects = Suspects(
             attempts,
@@ -77,23 +77,23 @@ class Worker:
             self._hand_out,
         )
         self._ahead = 1
-        """As many records it wants to have ready."""
+        """Number of jobs to keep prefetched."""
         self._may_be_more = False
-        """The last answer had as many records as were asked for."""
+        """True if the last answer had as many jobs as were asked for."""
         self._fetching = 0
-        """Loops that wait for a record."""
+        """Number of loops that wait for a job."""
         self._loop: asyncio.AbstractEventLoop
         self._has_left = False
-        """Nobody will say any more what became of jobs."""
+        """True once the block is left: no later outcome is reported."""
         self._is_told = False
-        """The event loop is about to look at what changed."""
+        """True while a call of `_look` is scheduled."""
         self._wanted = asyncio.Event()
         self._arrived = asyncio.Event()
         self._news = asyncio.Event()
         self._running: asyncio.Task[None] | None = None
-        """It ends only by failing."""
+        """The background task, which ends only by failing."""
         self.is_stopped = False
-        """Nobody wants more jobs."""
+        """True once `stop` was called."""
 
     async def __aenter__(self) -> Self:
         self._loop = asyncio.get_running_loop()
@@ -130,17 +130,17 @@ class Worker:
         return job
 
     def stop(self) -> None:
-        """End the loops when they ask for the next job, also while they wait for one."""
+        """End the loops when they ask for the next job, or while they wait for one."""
         self.is_stopped = True
         self._arrived.set()
 
     async def transact(
         self, job: Job, appends: Sequence[TxAppend], *, timeout: float | None = None
     ) -> TxReceipt:
-        """Append what follows from a job, and note it as done: both, exactly once, or neither.
+        """Append the results of a job and mark it as done, atomically and exactly once.
 
-        After OutcomeUnknown the same call may be made again. Raises LeaseLost if another worker has
-        the job, and what the client's `transact` raises.
+        After OutcomeUnknown the same call may be repeated. Raises LeaseLost if another worker has
+        the job, and otherwise as the client's `transact` does.
         """
         assert job.record.offset is not None
         done = TxJob(self._group, self._stream, job.record.offset, job.lease)
@@ -156,7 +156,7 @@ class Worker:
     # ---- any thread
 
     def take(self) -> Job | None:
-        """Return a job if one is ready. Raises what keeps more from coming."""
+        """Return a job if one is ready, else None. Raises the failure that ended the worker."""
         if self.is_stopped:
             return None
         if self._running is None:
@@ -176,20 +176,20 @@ class Worker:
 
     def _end(self, job: Job, said: Said) -> None:
         if job not in self._held:
-            return  # `transact` has said it
+            return  # `transact` has reported it
         end = (job, said)
         self._ended.append(end)
         if not self._has_left:
             self._tell()
         elif said.kind == "done":
-            with suppress(ValueError):  # it has gone with the last words
+            with suppress(ValueError):  # it went with the last report
                 self._ended.remove(end)
                 raise ClientUnusable(
                     f"the job at offset {said.offset} ended after its worker: it is done again"
                 )
 
     def _tell(self) -> None:
-        """Have the event loop look at what changed."""
+        """Schedule `_look` on the event loop."""
         if not self._is_told:
             self._is_told = True
             try:
@@ -211,7 +211,7 @@ class Worker:
             self._wanted.set()
 
     async def fetch(self) -> bool:
-        """Wait until a job is ready; return False once nobody wants one any more."""
+        """Wait until a job is ready; return False once the worker is stopped."""
         if self._may_be_more:
             self._may_be_more = False
             self._ahead = min(2 * self._ahead, AHEAD_MAX)
@@ -229,7 +229,7 @@ class Worker:
         return not self.is_stopped
 
     async def _run(self) -> None:
-        """Do all that goes on beside the jobs."""
+        """Run the background tasks until one fails."""
         works = (
             self._take_on(),
             self._suspects.run(self._wanted.set),
@@ -243,10 +243,10 @@ class Worker:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self._loop.call_soon(self._arrived.set)  # when this is done
+            self._loop.call_soon(self._arrived.set)  # deferred: `fetch` must see the task done
 
     def _room(self) -> int:
-        """How many jobs to ask for."""
+        """Return the number of jobs to ask for."""
         if self.is_stopped or self._suspects.are_there:
             return 0
         if self._exchange.knows_ahead is None:
@@ -257,7 +257,7 @@ class Worker:
         return missing if 1 < self._ahead <= 2 * missing else 0
 
     async def _take_on(self) -> None:
-        """Have jobs ready."""
+        """Fetch jobs whenever there is room for them."""
         backoff, failures = Backoff(), 0
         while True:
             count = self._room()
@@ -291,7 +291,7 @@ class Worker:
         self._arrived.set()
 
     async def _say_begun(self, jobs: list[Job]) -> list[Job]:
-        """Return those that no other worker has."""
+        """Report `jobs` as begun; return those that no other worker has taken."""
         while True:
             try:
                 lost = (await self._say(begun=jobs)).lost
@@ -304,7 +304,7 @@ class Worker:
             return [job for job in jobs if job.record.offset not in lost]
 
     async def _report(self) -> None:
-        """Say what became of jobs, unless it has gone with a request for more."""
+        """Report outcomes that have not gone with a request for more jobs."""
         while True:
             await self._news.wait()
             await asyncio.sleep(GATHER_S)
@@ -312,7 +312,7 @@ class Worker:
             await self._say_on()
 
     async def _keep(self) -> None:
-        """Ask for more time in time, and give back what others may do sooner."""
+        """Renew leases in time, and give back prefetched jobs that others could do sooner."""
         keep_at = monotonic() + self._ttl_s / 3
         while True:
             await self._exchange.pause(min(IDLE_S, self._ttl_s / 3))
@@ -330,7 +330,7 @@ class Worker:
         self._ended.extend((job, job.said("returned")) for job in jobs)
 
     async def _say_on(self, *, keeps: bool = False) -> None:
-        """Say what there is to say; what nobody hears now is said again."""
+        """Send the pending reports; after a failure they stay pending."""
         if not (self._ended or (keeps and self._held)):
             return
         try:
@@ -352,8 +352,8 @@ class Worker:
             self._held.pop(job, None)
         said = [each for _, each in ended]
         said += [job.said("kept") for job in kept] + [job.said("begun") for job in begun]
-        # A loop that waits begins at once what comes. Another job might silence this process, so it
-        # is not said of an only attempt, nor while there are others.
+        # A job for a waiting loop counts as begun at once, unless it has only one attempt or other
+        # jobs are held: one of those might crash this process, and this job would be blamed.
         is_ahead = self._attempts == 1 or take > 1 or not self._fetching or bool(self._held)
         ends_at = uptime_s() + self._ttl_s
         wait_s = min(POLL_S, self._ttl_s / 3) if take else 0.0
@@ -375,7 +375,7 @@ class Worker:
         return taken
 
     def _kept(self) -> list[Job]:
-        """Return the jobs that need more time. Forget what a loop got and did nothing with."""
+        """Return the jobs to renew. Forget expired ones that a loop took and never began."""
         now, waiting = uptime_s(), {*self._ready, *self._suspects.waiting}
         self._held = {job: None for job in self._held if job.is_begun or now < job.ends_at}
         return [job for job in self._held if job.is_begun or job in waiting]
@@ -388,7 +388,7 @@ class Worker:
 
 
 def _emptied(items: deque[T]) -> list[T]:
-    """Take all out, though other threads may put in and take out meanwhile."""
+    """Take all items out, although other threads may add and take some meanwhile."""
     taken = []
     try:
         while True:

@@ -1,4 +1,4 @@
-"""What a node says of itself and of its cluster: who leads, how far it is, what is wrong."""
+"""A node's status: the leader, its own progress, its view of the members, and its problems."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .reads import lag_ms
 
 STREAMS_LOOKED_AT = 100
 LIMITS_S = 2.0
-"""Limits are looked at so seldom, or a hundredth of the time where there is much to look at."""
+"""Least interval between two scans of the limits; slow scans take at most 1 % of the time."""
 
 
 class Status:
@@ -41,7 +41,7 @@ class Status:
 
     @property
     def cluster_id(self) -> str | None:
-        """None until a new node has heard of its cluster."""
+        """The cluster's id; None until a new node has heard of its cluster."""
         return self._core.members.cluster_id
 
     @property
@@ -66,7 +66,7 @@ class Status:
         return self._core.is_leader
 
     async def wait_leader(self, timeout_s: float) -> str | None:
-        """The leader's id, waiting up to `timeout_s` for one."""
+        """Return the leader's id, waiting up to `timeout_s` for one; None if there is none."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self.leader_id is None:
@@ -75,13 +75,13 @@ class Status:
 
     @property
     def leader_http(self) -> str | None:
-        """Base URL of the leader's HTTP server; None if nobody leads or it did not tell yet."""
+        """Base URL of the leader's HTTP server; None if there is no leader, or it has sent none."""
         leader = self.leader_id
         return self._http_of(leader) if leader is not None else None
 
     @property
     def ready(self) -> bool:
-        """There is a leader and this node has caught up since it started."""
+        """True if there is a leader and this node has caught up since it started."""
         return self._core.synced and self.leader_id is not None
 
     def _http_of(self, node: str) -> str | None:
@@ -98,13 +98,13 @@ class Status:
 
     @property
     def is_member(self) -> bool:
-        """False while this node waits to be added, and when it was removed."""
+        """True unless this node waits to be added, or was removed."""
         is_refused = self.leader_id is None and self._peers.is_stranger
         return self._core.members.is_listed and not is_refused
 
     @property
     def is_repairing(self) -> bool:
-        """Damaged data was set aside, and its replacement is not complete yet."""
+        """True while the replacement of damaged data that was set aside is incomplete."""
         return self._engine.recovered.folder.is_repairing
 
     def cluster(self) -> ClusterStatus:
@@ -125,7 +125,7 @@ class Status:
         )
 
     def limits(self) -> list[LimitUse]:
-        """How much is used of every limit of the replicated state, as of some seconds ago."""
+        """Return the use of every limit of the replicated state, as of some seconds ago."""
         began = clock.now()
         if began >= self._look_at:
             self._limits = list(uses(self._engine.machine))
@@ -135,23 +135,23 @@ class Status:
 
     @property
     def newest_backup_at(self) -> int | None:
-        """When the newest backup was noted, ms since the epoch; None: there was none."""
+        """Time at which the newest backup was noted, ms since the epoch; None if there was none."""
         stream = self._engine.machine.streams.get(BACKUPS)
         return stream.last_timestamp if stream is not None else None
 
     def _oldest_record_at(self) -> int | None:
-        """Since when there is something to save, about: this is asked every second."""
+        """Return the oldest record's append time, of the first streams: this runs every second."""
         streams = islice(self._engine.machine.streams.values(), STREAMS_LOOKED_AT)
         found = (next(iter(stream.segments), None) for stream in streams)
         return min((segment.first_at for segment in found if segment is not None), default=None)
 
     @property
     def is_bootstrapping(self) -> bool:
-        """Is this node's disk empty, and does it wait for others to found a cluster with?"""
+        """True if this node's disk is empty, and it waits for others to bootstrap a cluster."""
         return self._core.members.may_bootstrap
 
     def waits_for(self) -> dict[str, str]:
-        """While nobody leads: the nodes that are missing, and what is wrong with each."""
+        """Return the missing nodes with their problems while there is no leader, else nothing."""
         if self.leader_id is not None or not self.is_member:
             return {}
         refused_by, reports = self._peers.refused_by, self._engine.background.reports
@@ -167,7 +167,7 @@ class Status:
         }
 
     def vitals(self) -> Vitals:
-        """What there is to watch, also before this node has caught up."""
+        """Return this node's figures for operators; works also before it has caught up."""
         engine, machine = self._engine, self._engine.machine
         background, capacity = engine.background, engine.background.capacity
         streams = machine.streams.values()
@@ -196,7 +196,7 @@ class Status:
         )
 
     def damaged(self, count_max: int) -> list[DamagedPlace]:
-        """The first of the places that are being repaired."""
+        """Return the first `count_max` damaged places that are being repaired."""
         return self._engine.background.repairs.places(count_max)
 
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:

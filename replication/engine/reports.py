@@ -1,6 +1,6 @@
-"""What nodes tell all others of themselves, once a second: any node can say how each one is.
+"""Health reports that each node sends to all others once a second, so that any node knows them all.
 
-A node that is not heard any more is *silent*, although connections to it may stay open: its process
+A node whose reports have stopped is *silent*, although connections to it may stay open: its process
 hangs or is frozen, or its machine is gone.
 """
 
@@ -20,19 +20,19 @@ from .clocks import Clocks
 
 TELL_S = 1.0
 SILENT_S = 3.0
-"""Who was not heard for so long is silent."""
+"""Time without a report after which a node is silent."""
 LEADERLESS_S = 5.0
-"""Who has heard no leader for so long may know none of those who could lead."""
+"""Time without a leader after which this node's list of members may lack all who could lead."""
 STEADY = 8
-"""A new round trip counts for one part in so many."""
+"""Smoothing of round trips: a new one has the weight 1 / STEADY."""
 
 
 @dataclass(slots=True)
 class Heard:
-    """What is known of another node."""
+    """The latest news of one peer."""
 
     at: float
-    """When it said something last; infinity for builds that report nothing."""
+    """Time of its last report or hello; infinity for builds that send no reports."""
     report: Report | None = None
     round_trip_s: float | None = None
 
@@ -47,7 +47,7 @@ class Reports:
         repairs: Repairs,
         settings: dict[str, int],
     ) -> None:
-        """`settings`: those that should be the same on all nodes."""
+        """`settings` are the node settings that should be equal on all nodes."""
         self._core = core
         self._clocks = clocks
         self._capacity = capacity
@@ -57,30 +57,30 @@ class Reports:
         self._heard: dict[str, Heard] = {}
         self._tell_at = float("-inf")
         self._led_at = clock.now()
-        """When this node heard a leader last, or began."""
+        """Time at which this node last heard a leader, or started."""
 
-    # ---- what is known
+    # ---- queries
 
     def is_heard(self, peer: str) -> bool:
-        """Does the node speak with this one?"""
+        """Tell whether `peer` is connected and not silent."""
         heard = self._heard.get(peer)
         is_silent = heard is None or heard.at <= clock.now() - SILENT_S
         return self._core.is_connected(peer) and not is_silent
 
     def silence_s(self, peer: str) -> float | None:
-        """Seconds since another node reported; None if it never did."""
+        """Return the seconds since `peer` last reported; None if it never did."""
         heard = self._heard.get(peer)
         return None if heard is None or heard.report is None else clock.now() - heard.at
 
     def health_of(self, node: str) -> Health:
-        """How a node is, by its own words; of a silent one nothing is known."""
+        """Return the health that `node` reports; all fields are None if it is silent."""
         if node == self._core.node_id:
             return self._health()
         report = self._heard[node].report if self.is_heard(node) else None
         return report.health if report is not None and report.health is not None else Health()
 
     def round_trip_ms(self, peer: str) -> float | None:
-        """How long it takes lately to ask and be answered, both nodes' own work included."""
+        """Return the smoothed round-trip time to `peer`, both nodes' own work included."""
         round_trip_s = self._heard[peer].round_trip_s if self.is_heard(peer) else None
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
 
@@ -99,15 +99,16 @@ class Reports:
             settings=self.settings,
         )
 
-    # ---- what is said
+    # ---- the exchange of reports
 
     def introduced(self, peer: str, hello: Hello) -> None:
-        """A node has said who it is."""
+        """Note a peer's hello, and send it a first report."""
+        # Builds below feature level 2 send no reports, so they never count as silent.
         self._heard[peer] = Heard(clock.now() if hello.level >= 2 else math.inf)
         self.tell(peer)
 
     def tell(self, peer: str) -> None:
-        """Report to a node, if it can be reached and understands it."""
+        """Send a report to `peer`, if it is connected and its build understands reports."""
         heard = self._heard.get(peer)
         if heard is None or heard.at == math.inf or not self._core.is_connected(peer):
             return
@@ -124,7 +125,7 @@ class Reports:
         heard = self._heard[peer]
         heard.at, heard.report = now, report
         if report.echo is not None:
-            sent_us, held_us = report.echo
+            sent_us, held_us = report.echo  # this node's send time, and the peer's delay since
             taken_s = max(0.0, now - (sent_us + held_us) / 1e6)
             before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
             heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
@@ -133,7 +134,7 @@ class Reports:
             self._core.members.hear(peer, *report.members)
 
     def poll(self, now: float) -> None:
-        """Called now and then."""
+        """Send the reports if they are due; called periodically."""
         if now >= self._tell_at:
             self._tell_at = now + TELL_S
             self._led_at = max(self._led_at, now - self._core.silence_s())

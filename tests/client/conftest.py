@@ -43,7 +43,7 @@ def remote() -> Iterator[ScriptedNode]:
 
 
 async def _end(scripted: ScriptedNode) -> None:
-    """Stop it, and what waits in it for ever."""
+    """Stop the node, and cancel the tasks that wait in it for ever."""
     for _ in range(5):
         await asyncio.sleep(0)  # connections that wait to be taken would never be closed
     await scripted.stop()

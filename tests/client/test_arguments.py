@@ -44,7 +44,7 @@ def test_what_is_no_text_is_refused(given: object) -> None:
 async def test_what_is_wrong_is_named(
     call: Callable[[AsyncClient], Awaitable[object]], named: str
 ) -> None:
-    """Before anything is sent, and not in the words of the library that stumbled over it."""
+    """The error comes before anything is sent, and not in the words of an underlying library."""
     async with AsyncClient("127.0.0.1:1") as log:
         with pytest.raises((TypeError, ValueError), match=f"^{named}: "):
             await call(log)

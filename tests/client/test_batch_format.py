@@ -1,4 +1,4 @@
-"""The client's own writing and reading of batches, against what the nodes have."""
+"""The client's own packing and unpacking of batches, checked against the nodes' code."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def newest(records: Sequence[Record]) -> int | None:
 
 
 def stored(values: Sequence[bytes], base_offset: int = 0, codec: str = "none") -> bytes:
-    """A batch as a node keeps it."""
+    """Return a batch as a node stores it."""
     used, body = pack(CODECS[codec], encode_records([StoredLike(value) for value in values]))
     fields = {"count": len(values), "timestamp": 5, "max_timestamp": 5, "codec": used}
     return bytes(build_batch(body, base_offset=base_offset, **fields).data)
@@ -149,7 +149,7 @@ def test_what_is_wanted_is_cut_out_of_whole_batches(
 
 
 def forged(body: bytes, **fields: int) -> bytes:
-    """A batch at offset 100 with a right checksum, whatever it says."""
+    """Return a batch at offset 100 with a valid checksum, whatever its contents."""
     said = {"codec": 0, "size": 96 + len(body), "count": 1, "span": 1} | fields
     header = struct.pack("<HBBIIIQ", 0x4C43, 1, *said.values(), 100) + bytes(68)
     return struct.pack("<I", crc32c(body, crc32c(header))) + header + body

@@ -23,7 +23,7 @@ NOBODY = "http://127.0.0.1:9"
 
 
 class Caller(threading.Thread):
-    """A thread that makes one call and keeps what it comes to."""
+    """A thread that makes one call and keeps its outcome."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         super().__init__(daemon=True)
@@ -170,7 +170,7 @@ def test_a_client_serves_one_event_loop(remote: ScriptedNode) -> None:
 def test_a_signal_may_come_in_the_middle_of_a_send(
     remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
-    """Its handler runs on the same thread, and may use the same producer."""
+    """The signal handler runs on the same thread, and may use the same producer."""
     log = Client([remote.url])
     producer = log.producer("s")
     producer.flush()  # its thread has begun
@@ -191,7 +191,7 @@ def test_a_signal_may_come_in_the_middle_of_a_send(
 
 
 def test_a_call_that_had_no_answer_leaves_no_connection_open(tmp_path: Path) -> None:
-    """Python warns of one when it is thrown away, and a warning fails the test."""
+    """Python warns when it collects an open connection, and a warning fails the test."""
     certified(tmp_path, "n1")
     files = files_of(tmp_path, "n1")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

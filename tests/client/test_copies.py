@@ -1,4 +1,4 @@
-"""What was read, and what went wrong, is copied, handed to other processes and written as JSON."""
+"""Records and errors can be copied, passed to other processes and written as JSON."""
 
 from __future__ import annotations
 

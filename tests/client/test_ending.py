@@ -1,4 +1,4 @@
-"""What a script or a process leaves behind: it is sent, or somebody says that it was not."""
+"""Records that are buffered when a script or process ends are sent, or reported as lost."""
 
 from __future__ import annotations
 
@@ -176,7 +176,7 @@ def test_closing_a_client_whose_producer_gets_no_answer_says_how_many_records(
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has no fork")
 def test_both_sides_of_a_fork_go_on(remote: ScriptedNode) -> None:
-    """The child ends in order: what it had of its parent's connections must stay as it is."""
+    """The child exits normally, which must leave the connections of its parent untouched."""
     with Client([remote.url]) as log, log.producer("s", linger_ms=60_000) as producer:
         log.produce("s", "parent")
         tail = log.tail("s", 0)

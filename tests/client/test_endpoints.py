@@ -18,7 +18,7 @@ def test_the_node_that_answered_last_is_asked_first() -> None:
 
 
 def test_one_that_knows_no_leader_is_asked_last() -> None:
-    """It may have been removed, and answers reads as ever."""
+    """Such a node may have been removed, and still answers reads."""
     endpoints = Endpoints([A, B])
     endpoints.answered(A, None)
     assert endpoints.candidates(leader_first=False) == [B, A]
@@ -158,7 +158,7 @@ def test_members_are_asked_for_now_and_then_and_sooner_after_trouble() -> None:
 
 
 def test_who_was_given_https_alone_asks_nobody_in_the_clear() -> None:
-    """Nodes behind a proxy that speaks TLS for them may name themselves without."""
+    """Nodes behind a proxy that terminates TLS may advertise http URLs."""
     secret = "https://a:1"
     endpoints = Endpoints([secret])
     endpoints.learn([("n1", A), ("n2", B), ("n3", "https://c:1")], "n2")

@@ -124,7 +124,7 @@ async def test_a_connection_that_breaks_leaves_all_that_was_sent_without_an_answ
 
 
 async def test_a_lost_connection_leaves_nothing_to_the_garbage_collector(pool) -> None:
-    """That comes seldom, and batches and buffers are large."""
+    """The garbage collector runs seldom, and batches and buffers are large."""
 
     async def lose() -> weakref.ref[object]:
         connection = await pool.opened(node.url, None, 5)
@@ -182,7 +182,7 @@ async def test_a_late_answer_is_nobodys(pool) -> None:
 
 
 async def test_a_node_that_takes_nothing_gets_nothing_more(pool) -> None:
-    """What was never begun to be written is known not to be sent."""
+    """An append of which no byte was written is known not to be sent."""
     stuck = asyncio.Event()
 
     async def stop_reading(end: DoorEnd, came: Came) -> None:

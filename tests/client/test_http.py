@@ -25,9 +25,8 @@ Serve = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 async def asking(
     serve: Serve, certificates: Path | None = None
 ) -> AsyncIterator[Callable[..., Awaitable[HttpAnswer]]]:
-    """Yield what sends a request to a server that does `serve` with each connection.
-
-    With a folder for `certificates` it speaks TLS.
+    """Yield a function that sends a request to a server that runs `serve` on each connection; with
+    a folder for `certificates` the server speaks TLS.
     """
     secured, trust = None, None
     if certificates is not None:
@@ -173,7 +172,7 @@ async def test_names_may_take_longer_to_find_than_nodes(monkeypatch: pytest.Monk
 
 
 async def test_who_does_not_shake_hands_was_sent_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that hangs is so: its system still accepts connections."""
+    """A hanging node behaves like this: its kernel still accepts connections."""
     monkeypatch.setattr(connecting, "CONNECT_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"https://127.0.0.1:{silent.getsockname()[1]}"

@@ -206,7 +206,7 @@ async def test_wrong_arguments_are_told_before_anything_is_sent(
 
 
 async def test_a_refusal_leaves_nothing_to_the_garbage_collector(node: ScriptedNode) -> None:
-    """That comes seldom, and what was refused may be large."""
+    """The garbage collector runs seldom, and a refused batch may be large."""
 
     async def refused(call: Awaitable[object]) -> weakref.ref[Refused] | None:
         try:

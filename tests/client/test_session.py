@@ -1,4 +1,4 @@
-"""What a client remembers of its cluster."""
+"""A client's session with its cluster."""
 
 from __future__ import annotations
 

@@ -63,16 +63,16 @@ class Cluster:
 
 
 class Process:
-    """A worker with some loops, until it crashes; what it has not said by then nobody hears."""
+    """A worker with some loops, until it crashes; its unsent reports are lost."""
 
     def __init__(self, cluster: Cluster, loops: int, guilty: set[int]) -> None:
         self.cluster = cluster
         self.guilty = guilty
         self.knows_ahead: bool | None = None
         self.begun: set[int] = set()
-        """Not ended."""
+        """Jobs that are begun and not ended."""
         self.attempts: dict[int, int] = {}
-        """By offset, of all jobs that it began."""
+        """Attempt number of each job that it began, by offset."""
         self.crashed = asyncio.Event()
         self.worker = Worker(
             cast("Any", None), cast("Exchange", self), "g", "s", TTL_MS / 1000, cluster.attempts

@@ -1,4 +1,4 @@
-"""How long the client waits for a node that does not answer: what the others say decides."""
+"""The client's wait for a node that does not answer depends on what the other nodes say."""
 
 from __future__ import annotations
 
@@ -67,7 +67,7 @@ def test_a_node_may_hold_a_long_poll_back() -> None:
 
 @pytest.fixture
 def cluster(node: ScriptedNode, second_node: ScriptedNode) -> tuple[ScriptedNode, ScriptedNode]:
-    """The first one leads in term 1; both say so."""
+    """Two nodes that agree that the first one leads in term 1."""
     elect(1, node, node, second_node)
     return node, second_node
 
@@ -83,7 +83,7 @@ def elect(term: int, leader: ScriptedNode, *nodes: ScriptedNode) -> None:
 async def test_a_frozen_leader_is_left_when_the_others_have_another(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the first answer that names the new one, not because the old one is silent for long."""
+    """The first answer that names the new leader decides, not a long silence of the old one."""
     monkeypatch.setattr(leader_watch, "SILENT_S", 60.0)
     monkeypatch.setattr(leader_watch, "LEADER_SILENT_S", 60.0)
     first, second = cluster
@@ -148,7 +148,7 @@ async def test_a_read_leaves_a_node_that_is_frozen(
 async def test_nobody_waits_for_a_leader_that_cannot_be_reached_but_it_is_found_later(
     cluster: tuple[ScriptedNode, ScriptedNode],
 ) -> None:
-    """As behind a tunnel: the address that the cluster tells leads nowhere, until it does."""
+    """The advertised address is unreachable at first, as it is behind a tunnel."""
     asked, leader = cluster
     elect(1, leader, asked, leader)
     leader.freeze()

@@ -1,4 +1,4 @@
-"""The cluster: who is in it, who leads, and who shall."""
+"""The cluster: its members, its leader, and changes to both."""
 
 from __future__ import annotations
 
@@ -22,33 +22,33 @@ from ..request import Request
 
 class LeaderBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str | UnsetType = UNSET
-    """Who shall lead; else whichever is best."""
+    """Id of the node that is to lead; by default the best candidate."""
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     id: str
     """The node's id."""
     raft: str
-    """HOST:PORT where it listens for the others."""
+    """HOST:PORT at which the node listens for its peers."""
     role: Literal["voter", "learner"] | UnsetType = UNSET
-    """A learner gets everything and never votes. Without it a member keeps its role, and a new one
-    is a voter.
+    """`voter`, or `learner`, which gets all entries and never votes. By default a member keeps its
+    role, and a new one is a voter.
     """
 
 
 class FoundBody(msgspec.Struct, forbid_unknown_fields=True):
     without: list[str]
-    """Nodes that are listed, and lost."""
+    """Ids of the listed nodes that are lost."""
 
 
 class Leader(msgspec.Struct):
     leader: str
-    """The node that leads now."""
+    """Id of the current leader."""
 
 
 class Removed(msgspec.Struct):
     id: str
-    """The node that is no member any more."""
+    """Id of the removed node."""
 
 
 async def get_cluster(request: Request, query: Query) -> web.Response:
@@ -59,7 +59,7 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:
-    """A limit's owner is named: a stream, or a group."""
+    """Tell whether `caller` may read the stream or group that the limit names as its owner."""
     stream, group = limit.owner.get("stream"), limit.owner.get("group")
     return caller.may("read", stream=stream, group=group)
 
@@ -67,9 +67,9 @@ def _may_see(caller: Caller, limit: LimitUse) -> bool:
 async def transfer_leadership(
     request: Request, query: WriteQuery, body: LeaderBody
 ) -> web.Response:
-    """Hand leadership to a node, or to whichever is best.
+    """Hand leadership to a node, or to the best candidate.
 
-    Answers once it leads.
+    Answers once that node leads.
     """
     replica = request.context.live_replica()
     node = None if isinstance(body.node, UnsetType) else body.node
@@ -81,9 +81,9 @@ async def transfer_leadership(
 
 
 async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) -> web.Response:
-    """Found a cluster although listed nodes are lost.
+    """Bootstrap a cluster although listed nodes are lost.
 
-    Ask a node that waits to found one. Be sure that the others have no data.
+    Send this to a node that waits to bootstrap one. Be sure that the lost nodes have no data.
     """
     replica = request.context.live_replica()
     leader = await replica.members.found(body.without, timeout_s=query.timeout_ms / 1000)
@@ -93,7 +93,7 @@ async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) ->
 async def add_member(request: Request, query: WriteQuery, body: MemberBody) -> web.Response:
     """Add a node, or give a member another role or address.
 
-    Answers once it has caught up and counts.
+    Answers once the node has caught up and has its role.
     """
     if not NODE_ID.fullmatch(body.id):
         raise invalid("id", "letters, digits and . _ - up to 63, as in 'n1'")
@@ -131,12 +131,12 @@ async def remove_member(request: Request, query: WriteQuery) -> web.Response:
 
 
 async def drain_member(request: Request, query: WriteQuery) -> web.Response:
-    """Have a node leave leading to others, also after restarts."""
+    """Make a node leave leadership to others, also after restarts."""
     return await _set_drained(request, query, is_drained=True)
 
 
 async def undrain_member(request: Request, query: WriteQuery) -> web.Response:
-    """Let a node lead again."""
+    """Allow a drained node to lead again."""
     return await _set_drained(request, query, is_drained=False)
 
 
