@@ -6,6 +6,8 @@
     │   ├── NoLeader             nobody leads at the moment
     │   ├── NotReady             this node has not caught up since it started
     │   │   └── Unreadable       the records' bytes are damaged, and no other node helped so far
+    │   ├── NotCaughtUp          the Raft index asked for is not applied here yet
+    │   ├── TooStale             the leader was last heard too long ago
     │   ├── ShuttingDown         this node is stopping
     │   ├── Throttled            too much is waiting already
     │   ├── DiskFull             too little room on the disks
@@ -30,6 +32,7 @@
     │   ├── OutOfOrderSequence   │
     │   ├── ProducerFenced       │
     │   ├── ProducerExpired      │
+    │   ├── TransactionEnded     │
     │   ├── RecordTooLarge       │
     │   ├── BatchTooLarge        │
     │   ├── OffsetTrimmed        │
@@ -52,7 +55,7 @@ class ReplicationError(Exception):
 
     code: ClassVar[str]
     retriable: ClassVar[bool] = False
-    """The same request may succeed later, without a change."""
+    """True if the same request may succeed later."""
 
     def __init__(self, detail: str, **facts: int | str | None) -> None:
         super().__init__(detail)
@@ -93,13 +96,11 @@ class NotReady(Refused):
 
 
 class Unreadable(NotReady):
-    """Records whose bytes are damaged here, and of which no other node had a good copy yet; its
-    detail says what became of each one's.
-    """
+    """Records are damaged here, and no peer had a good copy yet; `detail` tells of each copy."""
 
 
 class NotCaughtUp(Refused):
-    """The index asked for was not applied here within the time given."""
+    """The Raft index asked for was not applied here within the time given."""
 
     code = "not_caught_up"
     retriable = True
@@ -130,7 +131,7 @@ class DiskFull(Refused):
 
 
 class MembershipConflict(Refused):
-    """Not now, or not like this: `detail` says what is in the way."""
+    """A change of members cannot be made, or not now: `detail` says what is in the way."""
 
     code = "membership_conflict"
 
@@ -148,9 +149,7 @@ def unknown_stream(name: str) -> UnknownStream:
 
 
 class StreamReplaced(Refused):
-    """The name means another stream than the one asked for, with offsets of its own; `id` is that
-    of the one there is.
-    """
+    """The name belongs to another stream, with offsets of its own; `id` is the current one's."""
 
     code = "stream_replaced"
 
@@ -169,7 +168,7 @@ def unknown_index(stream: str, name: str) -> UnknownIndex:
 
 
 def check_range(offset: int, log_start_offset: int, high_watermark: int) -> None:
-    """Raises OffsetTrimmed, BeyondHighWatermark."""
+    """Raise OffsetTrimmed or BeyondHighWatermark unless a read may begin at `offset`."""
     bounds = {"log_start_offset": log_start_offset, "high_watermark": high_watermark}
     if offset < log_start_offset:
         raise OffsetTrimmed(f"offset {offset} was trimmed", **bounds)
@@ -196,9 +195,7 @@ class TooManyIndexes(Refused):
 
 
 class LimitReached(Refused):
-    """There is as much of something as there may be: `limit` says of what, `limit_count` how much.
-    Asking again does not help; `detail` says what does.
-    """
+    """A limit is reached: `limit` names it, `limit_count` is its size, `detail` says what helps."""
 
     code = "limit_reached"
 
@@ -208,7 +205,7 @@ class UnknownToken(Refused):
 
 
 class BadSearch(Refused):
-    """What is asked for makes no sense of this index; `field` says which part."""
+    """The search does not fit this secondary index; `field` names the part at fault."""
 
     code = "invalid_request"
 
@@ -218,25 +215,25 @@ class StreamExists(Refused):
 
 
 class InvalidRequest(Refused):
-    """`field` is not what can be done here and now."""
+    """The request's `field` cannot be carried out in the current state."""
 
     code = "invalid_request"
 
 
 class StreamImmutable(Refused):
-    """The stream's records and what concerns keeping them stay as they are, for ever."""
+    """The stream is immutable: its records and retention settings stay as they are, for ever."""
 
     code = "forbidden"
 
 
 class ConditionFailed(Refused):
-    """`actual` is the offset the stream's next record will get; of a commit, the one committed."""
+    """A condition does not hold; `actual` is the stream's next offset, or the committed one."""
 
     code = "condition_failed"
 
 
 class LeaseLost(Refused):
-    """Somebody else holds the lease, or held it since; `member` and `expires_in_ms` say who."""
+    """The lease is another member's, or was since; see `member` and `expires_in_ms`."""
 
     code = "lease_lost"
 
@@ -250,7 +247,7 @@ class UnknownIdempotencyKey(Refused):
 
 
 class OutOfOrderSequence(Refused):
-    """`expected` is the sequence the producer has to send next."""
+    """A producer's sequence is out of order; `expected` is the one to send next."""
 
     code = "out_of_order_sequence"
 

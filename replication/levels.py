@@ -1,11 +1,11 @@
-"""Feature levels: what all members of a cluster have said that they understand.
+"""Feature levels: the commands and rules that all members of a cluster understand.
 
 Every node applies the same log to the same state, so nothing may change in how a command is
 applied, and no new command may be proposed, while a member runs an older build. The log itself says
 from which entry on the cluster is at a level (`RaiseLevel`); the leader raises it by itself, once
 every member has introduced itself as one that knows it.
 
-    1   what was there before there were levels
+    1   the base, which every build knows
     2   RaiseLevel, Tick; windows and ages are measured in log time that only passes; a trim of all
         records leaves no segment
     3   CreateToken, DeleteToken; members can be drained; EndSegment: quiet streams are compacted
@@ -26,16 +26,16 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 FIRST_LEVEL: Final = 1
-"""Of clusters and nodes that say nothing of levels."""
+"""The level of clusters and nodes that name none."""
 NEWEST_LEVEL: Final = 6
-"""The newest one that this build knows."""
+"""The newest level that this build knows."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
 """A cluster's level in an entry or a checkpoint: an older build does not decode a newer one."""
 
 
 @cache
 def build_version() -> str:
-    """This build's version, for people to read; what nodes may do is told by levels alone."""
+    """Return this build's version, for people to read; nodes go by feature levels alone."""
     try:
         return version("cute-logger-cluster")
     except PackageNotFoundError:
@@ -43,9 +43,7 @@ def build_version() -> str:
 
 
 def version_told(version: str | None, level: int) -> str:
-    """Return the version of a build that says this of itself. 0.1.0 named none, and 0.2.0 called
-    itself 0.1.0: only what they understand tells them apart.
-    """
+    """Return a peer's true version: 0.1.0 names none, and 0.2.0 calls itself 0.1.0."""
     if version not in (None, "0.1.0"):
         return version
     return "0.1.0" if level == FIRST_LEVEL else "0.2.0"

@@ -1,7 +1,7 @@
-"""Every limit of the replicated state: how much there may be, how much there is, what to do.
+"""Every limit of the replicated state: its size, its effect and its remedy.
 
 One table, `LIMITS`. Refusals take their words from it, and so do `cute doctor`, the metrics, the
-log and `docs/reference/limits.md`: who comes near a limit is told before it stops anybody.
+log and `docs/reference/limits.md`: operators are warned before a limit stops anybody.
 
 Some tables refuse nothing: when they are full they forget the oldest, sooner than they promise. Of
 these the last ten minutes count. At the limit, what is ten minutes old is forgotten.
@@ -17,20 +17,20 @@ from .errors import LimitReached, Refused
 from .partitions import PARTITIONS_MAX
 
 NEAR: Final = 0.8
-"""From this share on people are told."""
+"""Share of a limit from which operators are warned."""
 
 
 Owner: TypeAlias = Mapping[str, str]
-"""What has most of it, where each has a limit of its own: `{"stream": "orders"}`."""
+"""The fullest owner, where each has a limit of its own: `{"stream": "orders"}`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Limit:
     most: int
     things: str
-    """What is counted; names of owners are in braces."""
+    """The things counted, in words; names of owners are in braces."""
     beyond: str
-    """What happens at the limit."""
+    """The effect of reaching the limit, in words."""
     remedy: str
     most_before: int | None = None
     """The limit below feature level 6, if it was another."""
@@ -41,23 +41,23 @@ class Limit:
 
 @dataclass(frozen=True, slots=True)
 class LimitUse:
-    """How much there is of something that has a limit."""
+    """The use of one limit."""
 
     name: str
     used: int
-    """How much there is."""
+    """The current count."""
     limit: int
-    """How much there may be."""
+    """The highest count allowed."""
     owner: dict[str, str]
-    """What has most of it, where each has a limit of its own: `stream`, `group`, `producer`."""
+    """The fullest owner, where each has a limit of its own: `stream`, `group`, `producer`."""
     detail: str
-    """What it is, and what to do; empty while less than 80 % of it is used."""
+    """The limit in words, and its remedy; empty while less than 80 % of it is used."""
 
 
 def refusal(
     name: str, feature_level: int, owner: Owner, kind: type[Refused] = LimitReached
 ) -> Refused:
-    """Return the refusal of one thing more."""
+    """Return the error that refuses to go beyond the limit `name`."""
     limit = LIMITS[name]
     most = limit.most_at(feature_level)
     detail = f"there are {most:,} {limit.things.format_map(owner)}, the most there may be"

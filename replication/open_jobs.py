@@ -7,30 +7,30 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True, slots=True)
 class JobCounts:
-    """Records that workers have come to, and that are not done."""
+    """Counts of a group's open jobs: records that workers have reached and not done."""
 
     free: int
-    """Due, and no worker has them."""
+    """Jobs that are due and that no worker has."""
     taken: int
-    """Workers have them."""
+    """Jobs that a worker has."""
     delayed: int
-    """Not due yet, at first or after a failure."""
+    """Jobs that are not due yet, at first or after a failure."""
     blocked: int
-    """An earlier one of their key is not done."""
+    """Jobs that wait for an earlier one with the same key."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobInfo:
-    """A record that is not done, although some behind it were looked at already."""
+    """An open job: a record that workers have reached and not done."""
 
     offset: int
     state: str
     """`taken`, by a worker; `delayed`; `blocked`: an earlier one of its key is not done; `free`."""
     attempts: int
-    """How often it was handed out to be tried."""
+    """Number of times that it was handed out to be tried."""
     member: str | None
-    """Who has it, or had it last."""
+    """The worker that has the job, or had it last."""
     free_in_ms: int
-    """Until its worker's time is over, or its delay."""
+    """Time until the worker's lease or the job's delay ends."""
     taken_at: int | None
-    """Since when its worker has it, ms since the epoch; null: nobody has it."""
+    """Time at which its worker took it, ms since the epoch; null if nobody has it."""

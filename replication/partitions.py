@@ -23,14 +23,14 @@ def whole_of(name: str) -> str:
     return name.partition(_MARK)[0]
 
 
-def place_of(name: str) -> tuple[str, int]:
-    """Return of which stream `name` is which partition."""
+def split_partition(name: str) -> tuple[str, int]:
+    """Return the name of the whole stream, and the number of the partition `name`."""
     whole, _, number = name.partition(_MARK)
     return whole, int(number or 0)
 
 
 def partitions_of(streams: Container[str], whole: str) -> list[str]:
-    """Return the names of its partitions in their order; none if there is no such stream."""
+    """Return the names of a stream's partitions in order; none if there is no such stream."""
     names: list[str] = []
     while (name := partition_name(whole, len(names))) in streams:
         names.append(name)

@@ -6,10 +6,10 @@
     replica.groups    consumers' offsets, leases, transactions
     replica.jobs      records that a group's workers share
     replica.indexes   secondary indexes and searches
-    replica.tokens    what clients show to say who they are
-    replica.members   who takes part, and who leads
-    replica.backups   what a backup copies
-    replica.status    what there is to know of the node and its cluster
+    replica.tokens    clients' access tokens
+    replica.members   changes of members and of the leader
+    replica.backups   the files that a backup copies
+    replica.status    the health of the node and its cluster
 
 Everything here runs on the event loop.
 """
@@ -25,12 +25,13 @@ from ..storage.errors import StorageError
 from ..storage.filesystem import OS_FILES, FileSystem
 from .calls.alarms import LOOK_S, Alarms
 from .calls.backups import Backups
+from .calls.batch_reads import resolve
 from .calls.groups import Groups
 from .calls.indexes import Indexes
 from .calls.jobs import Jobs
 from .calls.members import HAND_OVER_TIMEOUT_S, Members
 from .calls.producers import Producers
-from .calls.reads import Reads, resolve
+from .calls.reads import Reads
 from .calls.status import Status
 from .calls.tokens import Tokens
 from .calls.writes import Writes
@@ -45,12 +46,12 @@ from .runtime.runtime import AsyncioRuntime
 
 
 class Replica:
-    """Made by `Replica.start`; `stop` hands leadership over and flushes."""
+    """A running replica. `Replica.start` makes one; `stop` hands leadership over and flushes."""
 
     def __init__(self, config: ReplicaConfig, files: FileSystem) -> None:
         self.id = config.id
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        """Resolves when the node must die: exit at once, without another word to anybody."""
+        """Future that resolves when the node must exit at once, without another message."""
         self._config = config
         self._disk = files
         self._runtime: AsyncioRuntime
@@ -89,7 +90,7 @@ class Replica:
         return replica
 
     def _look(self) -> None:
-        """Every now and then: is anything wrong?"""
+        """Check the alarms, and again every `LOOK_S`."""
         if not self._is_stopping:
             if not self._engine.stopped:
                 self._alarms.look(self.status.cluster())
@@ -135,7 +136,7 @@ class Replica:
         self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 
     async def _reopen(self) -> None:
-        """A snapshot was fetched, or damage met: recover as after a restart, without one."""
+        """Recover in place, as after a restart, when a snapshot was fetched or damage was met."""
         async with self._opening:
             if self._is_stopping:
                 return
@@ -149,15 +150,13 @@ class Replica:
             self._engine.start()
 
     def retune(self, timing: Timing, limits: Limits) -> None:
-        """Go by these from now on."""
+        """Apply new timing and limits to the running replica."""
         change(self._config.timing, timing)
         change(self._config.limits, limits)
         self._engine.retune()
 
     async def stop(self) -> None:
-        """Hand leadership over, take a checkpoint, close. Requests still waiting are refused or
-        unknown.
-        """
+        """Hand over, take a checkpoint, close. Waiting requests end refused or unknown."""
         self._is_stopping = True
         self.writes.close()
         async with self._opening:

@@ -1,1 +1,1 @@
-"""What a front end asks of a replica, a file for each subject."""
+"""The calls that a front end makes on a replica, a file for each subject."""

@@ -1,5 +1,6 @@
-"""Tells the log what is wrong, as this node sees it: when it begins, once a minute while it lasts,
-and when it is over. Each line has the reason, the address, and the runbook that repairs it.
+"""Alarms in the node's log: when a trouble begins, once a minute while it lasts, and at its end.
+
+Each line has the reason, the address, and the runbook that repairs it.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ logger = logging.getLogger(__name__)
 
 LOOK_S = 1.0
 PATIENCE_S = 2.0
-"""What is over sooner is none: an election, a planned transfer, a start."""
+"""Time that a trouble has to last: an election, a planned transfer or a start is over sooner."""
 REMIND_S = 60.0
 CLOCK_OFF_MS = 1_000
 
@@ -26,7 +27,7 @@ class Trouble:
     runbook: str
     facts: dict[str, object]
     node: str | None = None
-    """Whose it is, if it is one node's."""
+    """Id of the node concerned, if it is a single one."""
 
 
 @dataclass(slots=True)
@@ -42,7 +43,7 @@ class Alarms:
         self._lasting: dict[tuple[str, str | None], Lasting] = {}
 
     def look(self, status: ClusterStatus) -> None:
-        """Called every LOOK_S."""
+        """Log the troubles that are due and those that have ended; called every `LOOK_S`."""
         now = clock.now()
         found = {(trouble.event, trouble.node): trouble for trouble in troubles(status)}
         for key in self._lasting.keys() - found.keys():
@@ -65,7 +66,7 @@ class Alarms:
 
 
 def troubles(status: ClusterStatus) -> Iterator[Trouble]:
-    """What is wrong at this moment."""
+    """Yield everything that is wrong at this moment."""
     nodes = {node.id: node for node in status.nodes}
     me, leader = nodes.get(status.node), nodes.get(status.leader or "")
     if leader is None and status.waits_for:

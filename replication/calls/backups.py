@@ -1,8 +1,8 @@
-"""What a backup copies of this node: its state at one index, and the segments this names.
+"""The source of a backup: this node's checkpoint at one Raft index, and the segments it names.
 
-Nothing is held for who copies. A segment that goes meanwhile is answered with None: then the copy
-begins again with a newer checkpoint, and has the other segments already. That a backup was made is
-noted in the stream `_backups`, so that every node can say how old the newest one is.
+Nothing is pinned for a backup. A segment that goes meanwhile is answered with None: the backup then
+begins again with a newer checkpoint, and has the other segments already. A finished backup is noted
+in the stream `_backups`, so that every node can say how old the newest one is.
 """
 
 from __future__ import annotations
@@ -32,9 +32,9 @@ class Backups(BatchReads):
         self._disk = files
 
     async def checkpoint(self, *, timeout_s: float) -> AsyncGenerator[bytes, None]:
-        """The bytes of a checkpoint, in pieces, that covers all that is applied here by now.
+        """Return the pieces of a checkpoint that covers everything applied here so far.
 
-        NotReady if none can be written in time.
+        Raises NotReady if none can be written in time.
         """
         await self._covered(self._machine.applied_index, timeout_s)
         file = await self.run(self._opened)
@@ -64,9 +64,9 @@ class Backups(BatchReads):
     async def segment(
         self, stream_id: int, name: SegmentName, position: int, length: int
     ) -> bytes | None:
-        """Bytes of a stream's segment, checked; None if it is not here, or not any more.
+        """Return verified bytes of a stream's segment; None if this node does not have it.
 
-        What is damaged is repaired first; NotReady if that takes too long.
+        Damage is repaired first. Raises NotReady if that takes too long.
         """
         deadline = asyncio.get_running_loop().time() + REPAIR_S
         segments = self._engine.background.snapshots.segments
@@ -78,5 +78,5 @@ class Backups(BatchReads):
                 raise NotReady(f"the segment is damaged here: {found.damage}", reason="damaged")
 
     async def note(self, text: bytes, *, timeout_s: float) -> Receipt:
-        """On the leader: append `text` to the stream that tells of backups."""
+        """Append `text` to the stream `_backups`; on the leader."""
         return await self._writes.note(BACKUPS, text, timeout_s=timeout_s)

@@ -1,13 +1,12 @@
-"""The batches of this node's streams: from memory, from the streams' files on their own thread, and
-from other nodes where the bytes here are damaged.
-"""
+"""Reads of batches: from memory, else from the streams' files, repaired where damaged."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
+from functools import partial
+from typing import Any, TypeVar
 
 from ...storage.batches.batch import Batch
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
@@ -21,7 +20,7 @@ from ..state.stream import Stream
 T = TypeVar("T")
 
 REPAIR_S = 3.0
-"""A reader waits so long for damaged bytes to be repaired."""
+"""Time that a reader waits for damaged bytes to be repaired."""
 
 
 class BatchReads:
@@ -31,15 +30,16 @@ class BatchReads:
         self._files: StreamFiles
 
     def attach(self, engine: Engine) -> None:
-        """Read from what this engine has from now on."""
+        """Read from this engine's state and files from now on."""
         self._engine = engine
         self._machine = engine.machine
         self._files = engine.recovered.stream_files
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Whole batches from the one that holds `offset`, one at least, further ones as long as all
-        together stay within `bytes_max`, wherever they are; empty at the high watermark, or if the
-        stream is gone. OffsetTrimmed, Unreadable.
+        """Return whole batches from the one that holds `offset`: one, or as many as fit
+        `bytes_max`.
+
+        Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
         if offset >= stream.next_offset:
             return []
@@ -58,7 +58,7 @@ class BatchReads:
             self._machine.recent.keep(stream.id, found, swaps)
 
     async def _from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
-        """Read from `offset` on, once more where damage was repaired. OffsetTrimmed."""
+        """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
         while True:
             try:
@@ -83,14 +83,9 @@ class BatchReads:
         )
 
     async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
-        """Wait for the damage to be repaired, up to `deadline`."""
+        """Report the damage, and return whether it was repaired by `deadline`."""
         answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-
-        def answered(is_repaired: bool) -> None:
-            if not answer.done():
-                answer.set_result(is_repaired)
-
-        self._engine.background.repairs.report(stream_id, damage, answered)
+        self._engine.background.repairs.report(stream_id, damage, partial(resolve, answer))
         try:
             async with asyncio.timeout_at(deadline):
                 return await answer
@@ -98,7 +93,7 @@ class BatchReads:
             return False
 
     async def run(self, job: Callable[[], T]) -> T:
-        """Run `job` on the streams' thread."""
+        """Run `job` on the streams' worker thread."""
         result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
 
         def done(future: Future[T]) -> None:
@@ -114,7 +109,7 @@ class BatchReads:
         return await result
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
-        """On the streams' thread: the batch that holds `offset`; empty if no file has it.
+        """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.
 
         Raises OffsetOutOfRange, DamagedBatch.
         """
@@ -122,5 +117,11 @@ class BatchReads:
 
 
 def check_offset(stream: Stream, offset: int) -> None:
-    """Raises OffsetTrimmed, BeyondHighWatermark."""
+    """Raise OffsetTrimmed or BeyondHighWatermark unless a read may begin at `offset`."""
     check_range(offset, stream.log_start_offset, stream.next_offset)
+
+
+def resolve(waiter: asyncio.Future[Any], result: Any = None) -> None:
+    """Give `waiter` its result, unless it has one or was cancelled."""
+    if not waiter.done():
+        waiter.set_result(result)

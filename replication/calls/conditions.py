@@ -1,13 +1,10 @@
-"""Conditions on keys and index values, judged by what is applied.
-
-`engine/guards.py` says why that is exact.
-"""
+"""The first check of conditions on keys and values; `engine/guards.py` says why it is exact."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ..engine.guards import Guard, Placed, Watch, condition_failed
+from ..engine.guards import AppendCondition, Guard, Watch, condition_failed
 from ..errors import unknown_stream
 from ..search.searches import Searches
 from ..state.commands import AppendBatch, Transact
@@ -18,11 +15,11 @@ async def guard_of(
     machine: StateMachine,
     searches: Searches,
     command: AppendBatch | Transact,
-    conditions: Sequence[Placed],
+    conditions: Sequence[AppendCondition],
     *,
     knows_all: Callable[[], bool],
 ) -> Guard:
-    """Judge the conditions by all that is applied. The guard returned judges them by what follows.
+    """Check the conditions against the applied records, and return a guard for the later ones.
 
     Raises ConditionFailed, UnknownStream, and what a search raises: final unless the command is a
     repeat.
@@ -32,7 +29,7 @@ async def guard_of(
         stream = machine.streams.get(name)
         if stream is None:
             raise unknown_stream(name)
-        # What the condition is about may lie ahead: a new leader has not applied all yet.
+        # The condition's offset may lie ahead: a new leader has not applied everything yet.
         checked_to = max(stream.next_offset, condition.after + 1)
         found = await searches.first_broken(stream, condition)
         if found is not None:

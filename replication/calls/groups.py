@@ -13,7 +13,7 @@ import xxhash
 from ...storage.batches.codec import CODEC_KAFKA
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
-from ..engine.guards import Placed
+from ..engine.guards import AppendCondition
 from ..errors import BatchTooLarge, NotReady
 from ..state.commands import (
     AcquireLease,
@@ -42,11 +42,11 @@ from .reads import Reads
 from .writes import BODY_BYTES_MAX, Writes, batch_of, check_kafka_level
 
 AT_A_TIME = 2_000
-"""Positions that are looked at in one go."""
+"""Positions handled between two turns of the event loop."""
 
 
 class Groups:
-    """Offsets, leases and transactions. What changes them also raises what `Writes` raises."""
+    """Offsets, leases and transactions. The writes among them also raise the errors of `Writes`."""
 
     def __init__(self, writes: Writes, reads: Reads) -> None:
         self._writes = writes
@@ -60,17 +60,15 @@ class Groups:
     # ---- reads, on any node
 
     def names(self) -> list[str]:
-        """Return all groups, in order. NotReady."""
+        """Return the names of all groups, sorted. Raises NotReady."""
         self._reads.check_synced()
         return self._machine.groups.names()
 
     async def all(self) -> AsyncIterator[list[GroupInfo]]:
-        """Yield all groups, in order of their names, some at a time: there may be very many, and
-        others need the loop meanwhile. NotReady.
-        """
+        """Yield all groups by name, in parts so as not to hold up the loop. Raises NotReady."""
         self._reads.check_synced()
         found: dict[str, list[tuple[str, Position]]] = {}
-        rows = rows_of(self._machine.groups.places.dump())
+        rows = rows_of(self._machine.groups.position_table.dump())
         while some := list(islice(rows, AT_A_TIME)):
             for group, stream, position in some:
                 found.setdefault(group, []).append((stream, position))
@@ -81,7 +79,7 @@ class Groups:
             await asyncio.sleep(0)
 
     def info(self, name: str) -> GroupInfo:
-        """A group with its position in every stream. UnknownGroup."""
+        """Return a group with its position in every stream. Raises UnknownGroup."""
         self._reads.check_synced()
         positions = self._machine.groups.positions(name)
         if not positions:
@@ -100,7 +98,7 @@ class Groups:
         )
 
     def position(self, group: str, stream: str) -> GroupPosition:
-        """UnknownStream, UnknownGroup; its `offset` is None if nothing was committed yet."""
+        """Return a position, with `offset` None before a commit. UnknownStream, UnknownGroup."""
         found = self._reads.find(stream)
         machine, table = self._machine, self._machine.groups
         if group not in table:
@@ -112,7 +110,7 @@ class Groups:
     # ---- writes, on the leader
 
     async def commit_offset(self, commit: OffsetCommit, *, timeout_s: float) -> CommitReceipt:
-        """Note how far a group has come. The same commit twice is as good as once.
+        """Commit a group's offset; the same commit twice is as good as once.
 
         Raises UnknownStream, LeaseLost, ConditionFailed (back, under a lease),
         BeyondHighWatermark.
@@ -139,15 +137,12 @@ class Groups:
         await self._writes.call(DeleteGroup(name, self._writes.wall_ms()), timeout_s)
 
     async def forget_offset(self, group: str, stream: str, *, timeout_s: float) -> None:
-        """Forget how far a group has come in a stream. LeaseLost while somebody has a lease there.
-
-        That the group was nowhere is no error.
-        """
+        """Forget a group's position in a stream, if any. Raises LeaseLost while it is leased."""
         check_kafka_level(self._machine)
         await self._writes.call(ForgetOffset(group, stream, self._writes.wall_ms()), timeout_s)
 
     async def transact(self, transaction: Transaction, *, timeout_s: float) -> TransactionReceipt:
-        """Do all of it or nothing; a refusal's facts `part` and `part_index` say what is to blame.
+        """Carry out all parts or none; a refusal's `part` and `part_index` name the culprit.
 
         Raises what `append` and `commit_offset` raise; IdempotencyConflict for a batch whose
         producer sequence was appended before; LeaseLost for a job that is done, or another's.
@@ -174,7 +169,7 @@ class Groups:
             transaction.producer,
         )
         conditions = [
-            Placed(append.stream, condition, at)
+            AppendCondition(append.stream, condition, at)
             for at, append in enumerate(transaction.appends)
             for condition in append.conditions
         ]
@@ -182,7 +177,7 @@ class Groups:
         return cast("TransactionReceipt", receipt)
 
     def _command_of(self, commit: OffsetCommit) -> CommitOffset:
-        """Raises StreamReplaced where apply does not, below feature level 2."""
+        """Build the command; below feature level 2, raise StreamReplaced in apply's place."""
         stream_id = None
         if commit.stream_id is not None and self._machine.feature_level >= 2:
             stream_id = stream_number(commit.stream_id, self._machine.cluster_id)
@@ -205,7 +200,7 @@ class Groups:
 
 
 def check_jobs_level(machine: StateMachine) -> None:
-    """Raises NotReady while not all members know jobs."""
+    """Raise NotReady until all members know jobs (feature level 4)."""
     if machine.feature_level < 4:
         raise NotReady("a member of the cluster runs an older build, which knows no workers")
 
@@ -213,7 +208,8 @@ def check_jobs_level(machine: StateMachine) -> None:
 def transaction_digest(
     appends: list[AppendBatch], commits: list[CommitOffset], jobs: Sequence[DoneJobs] = ()
 ) -> bytes:
-    """Return what tells a repeat from another transaction under the same key."""
+    """Return the digest that tells a repeat from another transaction under the same key."""
+    # Leases and conditions are left out: a repeat after a restart has a newer lease.
     parts: list[object] = [
         [(append.stream, append.digest) for append in appends],
         [(commit.group, commit.stream, commit.offset) for commit in commits],

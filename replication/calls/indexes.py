@@ -1,4 +1,4 @@
-"""Secondary indexes: their definitions, and what is found by them."""
+"""Secondary indexes: their definitions, and searches in them."""
 
 from __future__ import annotations
 
@@ -20,19 +20,19 @@ from .writes import Writes
 
 @dataclass(frozen=True, slots=True)
 class SearchResult:
-    """A page of what a search finds."""
+    """One page of a search's results."""
 
     records: list[StoredRecord]
     cursor: str | None
-    """Where to go on; None: there is nothing more."""
+    """Cursor of the next page; None on the last one."""
     coverage: float
-    """Share of the stream's records that the index covers on this node, 0 to 1."""
+    """Share of the stream's records that the secondary index covers on this node, 0 to 1."""
     id: str
-    """The stream's."""
+    """The stream's id."""
     log_start_offset: int
     high_watermark: int
     index: int
-    """This node's applied index when the search began."""
+    """Raft index that this node had applied when the search began."""
     term: int
     lag_ms: int
     types: dict[str, str]
@@ -62,12 +62,13 @@ class Indexes:
         replaces: bool = False,
         timeout_s: float,
     ) -> tuple[IndexInfo, bool]:
-        """Give the stream an index; True if there was none of that name. One on something else is
-        only built anew if this one `replaces` it: conditions may rely on it. Raises what `Writes`
-        raises, UnknownStream, TooManyIndexes, InvalidRequest.
+        """Create a secondary index; return it, and True if there was none of that name.
+
+        One on something else is replaced only with `replaces`: conditions may rely on it. Raises
+        UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
         """
         found = self._engine.machine.streams.get(stream)
-        if found is not None and not replaces:  # below feature level 6 only this looks
+        if found is not None and not replaces:  # apply checks it only from feature level 6 on
             refusal = refusal_to_replace(stream, name, found.indexes.get(name), on)
             if refusal is not None:
                 raise refusal
@@ -76,18 +77,18 @@ class Indexes:
         return self._indexer.describe(stream, name, definition), created
 
     async def drop(self, stream: str, name: str, *, timeout_s: float) -> None:
-        """Raises UnknownStream, UnknownIndex and what `Writes` raises."""
+        """Drop a secondary index. Raises UnknownStream, UnknownIndex, errors of `Writes`."""
         await self._writes.call(DropIndex(stream, name, self._writes.wall_ms()), timeout_s)
 
     def info(self, stream: str, name: str) -> IndexInfo:
-        """An index as this node has it. UnknownStream, UnknownIndex."""
+        """Return a secondary index as this node has it. Raises UnknownStream, UnknownIndex."""
         found = self._reads.find(stream)
         if name not in found.indexes:
             raise unknown_index(stream, name)
         return self._indexer.describe(stream, name, found.indexes[name])
 
     def of_stream(self, stream: str) -> list[IndexInfo]:
-        """All of a stream's. UnknownStream."""
+        """Return a stream's secondary indexes, by name. Raises UnknownStream."""
         found = self._reads.find(stream)
         return [
             self._indexer.describe(stream, name, found.indexes[name])
@@ -95,7 +96,7 @@ class Indexes:
         ]
 
     def all(self) -> list[tuple[str, IndexInfo]]:
-        """Those of all streams, also before this node has caught up."""
+        """Return the secondary indexes of all streams, even before this node has caught up."""
         return [
             (stream.name, self._indexer.describe(stream.name, name, definition))
             for stream in self._engine.machine.streams.values()
@@ -110,7 +111,7 @@ class Indexes:
 
     @staticmethod
     def cursor_index(cursor: str) -> int:
-        """What has to be applied before a search can go on there. BadSearch."""
+        """Return the Raft index that a node has to apply to go on at `cursor`. BadSearch."""
         return unpack_cursor(cursor).applied_index
 
     async def search(
@@ -123,7 +124,7 @@ class Indexes:
         bytes_max: int,
         cursor: str | None = None,
     ) -> SearchResult:
-        """One page of the records that an index finds, of a committed prefix like `read`.
+        """Return one page of the records that `index` finds, in a committed prefix like `read`.
 
         Raises UnknownStream, UnknownIndex, BadSearch, NotReady.
         """
@@ -154,21 +155,21 @@ class Indexes:
         )
 
     async def newest(self, stream: str, key: bytes, as_of: int | None = None) -> StoredRecord:
-        """The newest record of the key, at or below offset `as_of`; a tombstone is none.
+        """Return the key's newest record at or below offset `as_of`; a tombstone counts as none.
 
         Raises UnknownStream, UnknownKey, OffsetTrimmed, NotReady.
         """
         return await self._reads.searches.newest(self._reads.find(stream), key, as_of)
 
     async def skip_absent(self, stream: str, key: bytes, offset: int) -> int:
-        """The first offset from `offset` on that may have a record of the key. UnknownStream."""
+        """Return the first offset from `offset` on that may have the key. UnknownStream."""
         return await self._reads.searches.skip_absent(self._reads.find(stream), key, offset)
 
     async def skip_absent_down(
         self, stream: str, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
-        """The end, at most `top`, of the next segment below that may have a record of the key above
-        `start`, by the filters, and where that segment begins. UnknownStream.
+        """Return end (at most `top`) and base offset of the next segment down whose filter may have
+        the key above `start`. Raises UnknownStream.
         """
         return await self._reads.searches.skip_absent_down(
             self._reads.find(stream), key, start, top

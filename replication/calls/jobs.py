@@ -1,9 +1,8 @@
-"""Jobs: records that a group hands out to many workers. Any node shows them, the leader hands them
-out.
+"""Jobs: records that a group hands out to many workers, shown on any node, given by the leader.
 
-Apply cannot read the stream's files, so the leader reads ahead: it offers the records that come
-next before a worker's command asks for some. The rest is decided in apply (`state/jobs/`). What
-is kept here counts only what is under way; whoever leads next begins without it.
+Apply cannot read the stream's files, so the leader reads ahead: it offers the next records before a
+worker's command asks for some. The rest is decided in apply (`state/jobs/`). This module counts
+only commands under way; the next leader begins without these counts.
 """
 
 from __future__ import annotations
@@ -38,21 +37,21 @@ from .writes import Writes
 
 READ_BYTES = 1 << 18
 AHEAD_MIN = 200
-"""Records are offered by so many at least, if there are as many."""
+"""Smallest offer, in records, if the stream has as many."""
 AHEAD_MAX = 5_000
 
 
 class _Dispatcher:
-    """What is under way for one group and stream."""
+    """The offers and workers' requests under way for one group and stream."""
 
     def __init__(self) -> None:
         self.users = 0
         self.lock = asyncio.Lock()
-        """Held while the leader reads ahead."""
+        """Lock that is held while the leader reads ahead."""
         self.offered = 0
         """Records in offers that are not applied yet."""
         self.offered_to = 0
-        """Where the last of them ends; 0: there are none."""
+        """End offset of the last of these offers; 0 if there are none."""
         self.asked = 0
         """Records that workers get as soon as their commands are applied, at most."""
 
@@ -74,10 +73,7 @@ class Jobs:
     # ---- on any node
 
     def open(self, group: str, stream: str, first: int, count: int) -> list[JobInfo]:
-        """Up to `count` records from offset `first` on that were looked at and are not done.
-
-        UnknownStream, UnknownGroup.
-        """
+        """Return up to `count` open jobs from offset `first` on. UnknownStream, UnknownGroup."""
         self._reads.find(stream)
         groups = self._machine.groups
         if group not in groups:
@@ -86,14 +82,15 @@ class Jobs:
         return queue.describe(self._now(), first, count) if queue is not None else []
 
     def _now(self) -> int:
-        """On the clock of the groups."""
+        """Return the current time on the groups' clock."""
         return self._machine.groups.now(self._clocks.log_ms())
 
     async def records(
         self, stream: str, offsets: Sequence[int], bytes_max: int
     ) -> tuple[list[StoredRecord], int]:
-        """The records at `offsets`, which ascend, but those trimmed or compacted away since; and
-        how many of `offsets` were looked at. It stops once they take `bytes_max`.
+        """Return the records at the ascending `offsets`, and how many offsets were dealt with.
+
+        Trimmed and compacted records are left out. Stops once the records take `bytes_max`.
         """
         found: list[StoredRecord] = []
         size = at = 0
@@ -124,18 +121,16 @@ class Jobs:
     # ---- on the leader
 
     def has_workers(self, group: str) -> bool:
-        """Do any ask for records right now?"""
+        """Return whether a worker of the group is asking for jobs right now."""
         return any(of == group for of, _ in self._dispatchers)
 
     async def catch_up(self, timeout_s: float) -> None:
-        """Know all that the leaders before this one did. Raises what `Reads.barrier` raises."""
+        """Wait until all earlier leaders' entries are applied. Raises as `Reads.barrier` does."""
         if self._machine.applied_term != self._engine.core.term():
             await self._reads.barrier(timeout_s=timeout_s)
 
     def attempts(self, group: str, stream: str, leased: LeasedJobs) -> dict[int, int]:
-        """How many attempts there were at each of a worker's records, by offset, in order. Those
-        that are done or another's are left out.
-        """
+        """Return the attempts at each job that the worker still has, by ascending offset."""
         queue = self._machine.groups.jobs.find(group, stream)
         if queue is None:
             return {}
@@ -143,7 +138,7 @@ class Jobs:
         return {offset: queue.open[offset].attempts for offset in own}
 
     async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
-        """Note what a worker says, and give it what it wants, waiting up to `wait_s` for a record.
+        """Note a worker's report, and hand it the jobs it wants, waiting up to `wait_s` for one.
 
         Raises UnknownStream; LeaseLost while a consumer holds the lease; NotReady while a member
         runs an older build; and what `Writes` raises.
@@ -151,8 +146,8 @@ class Jobs:
         check_jobs_level(self._machine)
         deadline = asyncio.get_running_loop().time() + wait_s
         # A group's first worker hears at once if a consumer keeps it out.
-        says = bool(work.done or work.kept or work.returned or work.begun)
-        says = says or self._queue(work) is None
+        has_report = bool(work.done or work.kept or work.returned or work.begun)
+        has_report = has_report or self._queue(work) is None
         lost: list[int] = []
         with self._dispatcher(work) as dispatcher:
             while True:
@@ -160,7 +155,7 @@ class Jobs:
                 await self.catch_up(timeout_s)
                 stream = self._reads.find(work.stream)
                 is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
-                if is_free or says:
+                if is_free or has_report:
                     taken = await self._propose(dispatcher, work, timeout_s)
                     lost += taken.lost
                     if taken.jobs or not work.take:
@@ -168,16 +163,16 @@ class Jobs:
                 left_s = deadline - asyncio.get_running_loop().time()
                 if left_s <= 0:
                     return self._nothing(work, lost)
-                if is_free or says:  # look again: something may have come meanwhile
-                    work, says = silent(work), False
+                if is_free or has_report:  # look again: something may have come meanwhile
+                    work, has_report = without_report(work), False
                 else:
                     await self._wait(work, left_s)
 
     async def reopen(
         self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
     ) -> CommitReceipt:
-        """Have workers go on where everything below the commit's offset is done, but the records at
-        `offsets`, which ascend. Ends the commit's lease.
+        """Set a group's workers to go on at the commit's offset, with the ascending `offsets` below
+        it still open. Ends the commit's lease.
 
         Raises what `Groups.commit_offset` raises, and NotReady as `work` does.
         """
@@ -192,7 +187,7 @@ class Jobs:
         done_to = dataclasses.replace(commit, offset=start)
         receipt = await self._groups.commit_offset(done_to, timeout_s=timeout_s)
         group, name, end, now = commit.group, commit.stream, commit.offset, self._writes.wall_ms()
-        # Side by side, so that no worker comes between.
+        # Both commands go in together, so that no worker comes between them.
         await asyncio.gather(
             self._writes.call(ReleaseLease(group, name, commit.lease, None, now), timeout_s),
             self._writes.call(
@@ -205,15 +200,15 @@ class Jobs:
 
     @contextmanager
     def _dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
-        place = work.group, work.stream
-        dispatcher = self._dispatchers.setdefault(place, _Dispatcher())
+        key = work.group, work.stream
+        dispatcher = self._dispatchers.setdefault(key, _Dispatcher())
         dispatcher.users += 1
         try:
             yield dispatcher
         finally:
             dispatcher.users -= 1
-            if not dispatcher.users and self._dispatchers.get(place) is dispatcher:
-                del self._dispatchers[place]
+            if not dispatcher.users and self._dispatchers.get(key) is dispatcher:
+                del self._dispatchers[key]
 
     def _queue(self, work: JobsWork) -> JobQueue | None:
         return self._machine.groups.jobs.find(work.group, work.stream)
@@ -252,7 +247,7 @@ class Jobs:
         return self._machine.feature_level >= 6
 
     async def _wait(self, work: JobsWork, left_s: float) -> None:
-        """Until a record may be free for a worker, or the time is over."""
+        """Wait until a job may be free for the worker, or the time is over."""
         queue = self._queue(work)
         free_at = queue.free_at() if queue is not None else None
         if free_at is not None:
@@ -260,7 +255,7 @@ class Jobs:
         await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
 
     async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
-        """Offer what comes next, if there is not enough already. False: there is nothing."""
+        """Offer the next records unless enough are free; return whether a job may be had."""
         async with dispatcher.lock:
             while True:
                 queue = self._queue(work)
@@ -280,12 +275,12 @@ class Jobs:
                 await self._offer(dispatcher, work, stream, start, count)
 
     def _is_due(self, queue: JobQueue | None) -> bool:
-        """Will apply find one that is free by now? Its clock is behind by a tick at most."""
+        """Return whether apply, whose clock lags by a tick at most, will find a job due."""
         free_at = queue.free_at() if queue is not None else None
         return free_at is not None and free_at + TICK_S * 1000 <= self._now()
 
     def _start(self, work: JobsWork, stream: Stream) -> int:
-        """The first record that the group has not looked at."""
+        """Return the first offset that was not offered to the group yet."""
         queue = self._queue(work)
         position = self._machine.groups.find(work.group, work.stream)
         read_to = queue.read_to if queue is not None else position.offset if position else None
@@ -294,7 +289,7 @@ class Jobs:
     async def _offer(
         self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
     ) -> None:
-        """Read on from `start`, and have what is found applied before what is proposed next."""
+        """Read on from `start`, and submit an offer that is applied before the next command."""
         try:
             batches = await self._reads.batches(stream, start, READ_BYTES)
         except OffsetTrimmed:
@@ -312,7 +307,7 @@ class Jobs:
     def _look_into(
         self, batches: Sequence[Batch], start: int, count: int
     ) -> tuple[list[tuple[int, int, int]], int]:
-        """Up to `count` records from `start` on as `OfferJobs` has them, and where they end."""
+        """Return up to `count` records from `start` on as `OfferJobs` rows, and their end."""
         found: list[tuple[int, int, int]] = []
         for batch in batches:
             offsets, rows = batch.rows()
@@ -324,30 +319,30 @@ class Jobs:
         return found, batches[-1].next_offset
 
     def _terms(self, key: bytes | None, headers: Mapping[str, str] | None) -> tuple[int, int]:
-        """Return which records wait for this one, by their keys' digest, and how long it waits."""
+        """Return a record's key digest, which orders the jobs of one key, and its delay in ms."""
         name = due_header(headers) if headers else None
         delay_ms = 0 if headers is None or name is None else self._delay_ms(headers[name])
         return key_digest(key), delay_ms
 
     def _delay_ms(self, not_before: object) -> int:
-        """0 for what is no time: who hands it out looks into the record, and keeps it back."""
+        """Return the ms until `not_before`; 0 if it is no time, which the front end handles."""
         try:
             return max(0, due_ms(not_before) - self._writes.wall_ms())
         except ValueError:
             return 0
 
 
-def silent(work: JobsWork) -> JobsWork:
-    """The same, after all that the worker says was noted."""
+def without_report(work: JobsWork) -> JobsWork:
+    """Return the request without the worker's report, which has been noted."""
     return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
 
 
 def key_digest(key: bytes | None) -> int:
-    """Two keys with one digest wait for each other, and nothing else happens."""
+    """Return a key's digest, 0 for no key. A collision only makes two keys wait for each other."""
     return 0 if key is None else xxh3_64_intdigest(key) >> 1 or 1
 
 
 def _offered(dispatcher: _Dispatcher, offer: OfferJobs, outcome: Any) -> None:
     dispatcher.offered -= len(offer.records)
     if not isinstance(outcome, int) or outcome < offer.end or offer.end == dispatcher.offered_to:
-        dispatcher.offered_to = 0  # the next one begins where the group has come to
+        dispatcher.offered_to = 0  # the next offer begins at the group's applied position

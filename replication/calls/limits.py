@@ -1,4 +1,4 @@
-"""How much is used of every limit of the replicated state (`replication/limits.py`)."""
+"""The current use of every limit of the replicated state (`replication/limits.py`)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from ..limits import LIMITS, NEAR, LimitUse, Owner
-from ..partitions import place_of
+from ..partitions import split_partition
 from ..state.machine import StateMachine
 
 _LATELY_MS: Final = 600_000
@@ -21,7 +21,7 @@ class Use(NamedTuple):
 
 
 def uses(machine: StateMachine) -> Iterator[LimitUse]:
-    """Yield how much is used of every limit. Looks at each stream and producer, at nothing else."""
+    """Yield the use of every limit. Takes time for each stream and producer, for nothing else."""
     for name, limit in LIMITS.items():
         use = _USES[name](machine)
         if use is None:
@@ -40,12 +40,8 @@ def _lately(count: int, oldest_at: int, machine: StateMachine) -> int:
 
 
 def _positions(machine: StateMachine) -> Use | None:
-    count, stream = machine.groups.places.fullest()
+    count, stream = machine.groups.position_table.fullest()
     return Use(count, {"stream": stream}) if machine.feature_level >= 6 else None
-
-
-def _positions_in_all(machine: StateMachine) -> Use:
-    return Use(machine.groups.places.count)
 
 
 def _open_jobs(machine: StateMachine) -> Use:
@@ -53,16 +49,10 @@ def _open_jobs(machine: StateMachine) -> Use:
     return Use(count, {"group": group, "stream": stream})
 
 
-def _open_jobs_in_all(machine: StateMachine) -> Use:
-    return Use(machine.groups.jobs.open_count)
-
-
-def _tokens(machine: StateMachine) -> Use:
-    return Use(len(machine.tokens))
-
-
 def _partitions(machine: StateMachine) -> Use:
-    last = max((place_of(name)[::-1] for name in machine.streams if "@" in name), default=None)
+    last = max(
+        (split_partition(name)[::-1] for name in machine.streams if "@" in name), default=None
+    )
     return Use(0) if last is None else Use(last[0] + 1, {"stream": last[1]})
 
 
@@ -100,10 +90,10 @@ def _transactions(machine: StateMachine) -> Use:
 
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "positions": _positions,
-    "positions_in_all": _positions_in_all,
+    "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
     "open_jobs": _open_jobs,
-    "open_jobs_in_all": _open_jobs_in_all,
-    "tokens": _tokens,
+    "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
+    "tokens": lambda machine: Use(len(machine.tokens)),
     "partitions": _partitions,
     "indexes": _indexes,
     "idempotency_keys": _idempotency_keys,
@@ -111,4 +101,4 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "producers": _producers,
     "producer_streams": _producer_streams,
 }
-"""By the names of `LIMITS`. None: the limit does not hold at this feature level."""
+"""Each limit's use, by the names of `LIMITS`; None if it does not hold at this feature level."""

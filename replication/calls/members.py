@@ -1,8 +1,8 @@
 """Changes of members, asked for on the leader and waited for.
 
-What one call wants may take several entries: a new voter is added as a learner, told the log, and
-promoted by whoever leads then (`members.next_step`). So a call that is cut off leaves a change that
-goes on, and the same call again waits for it.
+One call may take several entries: a new voter is added as a learner, sent the log, and promoted by
+whoever leads then (`members.next_step`). So a call that is cut off leaves a change that goes on,
+and the same call again waits for it.
 """
 
 from __future__ import annotations
@@ -22,16 +22,16 @@ from .writes import Writes
 
 POLL_S = 0.01
 PATIENCE_S = 1.0
-"""So long a new leader may take to hear from a majority, before a change is refused."""
+"""Time that a new leader gets to hear from a majority before a change is refused."""
 HAND_OVER_TIMEOUT_S = 2.0
 LEVEL_S = 5.0
-"""A new cluster is at its feature level long before."""
+"""Time to wait for a feature level; a new cluster reaches its own long before."""
 ALIVE_S = 1.0
-"""A node that answered so lately is alive where it is."""
+"""Silence below which a node counts as alive at its address."""
 
 
 class Members:
-    """Who takes part, and who leads. All raise NotLeader and NoLeader."""
+    """Changes of members and of the leader. All raise NotLeader and NoLeader."""
 
     def __init__(self, writes: Writes, status: Status) -> None:
         self._writes = writes
@@ -47,7 +47,7 @@ class Members:
     async def add(
         self, node: str, address: Address, role: str | None, *, timeout_s: float
     ) -> NodeStatus:
-        """Have `node` take part at `address` as `voter` or `learner`; returns once it does.
+        """Make `node` a `voter` or `learner` at `address`, and return once it is one.
 
         Adds it, moves it, promotes or demotes it. Without a role a member keeps the one that it
         has, and a new one votes. Raises MembershipConflict, OutcomeUnknown (it goes on by itself).
@@ -77,7 +77,7 @@ class Members:
         return next(each for each in self._status.cluster().nodes if each.id == node)
 
     async def found(self, lost: Sequence[str], *, timeout_s: float) -> str:
-        """Found the cluster although the nodes in `lost` are missing; returns its first leader.
+        """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
 
         Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
         them can be reached, or any node has data; OutcomeUnknown (it goes on by itself).
@@ -91,7 +91,7 @@ class Members:
                 raise UnknownMember(f"{node} is not one of the nodes listed", node=node)
             if self._core.is_connected(node):
                 raise MembershipConflict(f"{node} can be reached: it is not lost", node=node)
-        for node in bootstrap.keepers():
+        for node in bootstrap.with_data():
             detail = f"{node} has data, or is to join a cluster: found none beside it"
             raise MembershipConflict(detail, node=node)
         if 2 * len(set(lost)) >= len(listed):
@@ -112,7 +112,7 @@ class Members:
         self._writes.check_intake()
         if self._core.members.newest.get(node) is None:
             raise UnknownMember(f"{node} is not a member", node=node)
-        removed(self._core.members.newest, node)
+        removed(self._core.members.newest, node)  # refuses the only voter before any hand-over
         if node == self._core.node_id:
             await self._give_way(timeout_s)
         await self._run(
@@ -120,7 +120,7 @@ class Members:
         )
 
     async def drain(self, node: str, *, is_drained: bool, timeout_s: float) -> str:
-        """Have `node` leave leading to others, until it is told otherwise; returns who leads then.
+        """Drain `node`, so that it leaves leading to others, or undrain it; return the leader.
 
         Raises UnknownMember, MembershipConflict, OutcomeUnknown (it goes on by itself), and
         NotCaughtUp if the node is drained and leads, because nobody else can yet.
@@ -149,7 +149,7 @@ class Members:
         return self._status.leader_id or self._core.node_id
 
     async def _give_way(self, timeout_s: float) -> None:
-        """Hand over and raise NotLeader: the next leader makes changes of this one."""
+        """Hand over and raise NotLeader: a leader never changes its own membership."""
         raise NotLeader(await self.hand_over(None, timeout_s=min(timeout_s, HAND_OVER_TIMEOUT_S)))
 
     async def transfer_leadership(self, node: str | None, *, timeout_s: float) -> str:
@@ -203,7 +203,7 @@ class Members:
                 raise MembershipConflict("another change is not committed yet") from None
 
     async def _begin(self, plan: Callable[[Config], Config]) -> None:
-        """Propose what `plan` says; a leader that is new has to hear from the others first."""
+        """Propose the config that `plan` returns; a new leader may have to hear peers first."""
         loop = asyncio.get_running_loop()
         patient_until = loop.time() + PATIENCE_S
         while True:

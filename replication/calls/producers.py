@@ -1,4 +1,4 @@
-"""Producers whose appends happen once, and their transactions.
+"""Idempotent producers and their transactions.
 
 Nothing of a transaction is in the log before it is committed. A front end on the leader holds the
 appends and offsets of a producer, and then has them written in one entry:
@@ -9,7 +9,7 @@ appends and offsets of a producer, and then has them written in one entry:
 
 Another leader holds nothing. `state` tells it what to say to a producer that goes on there: its
 transaction is COMMITTED, and only the answer was lost; or OPEN, so that its records are lost, and
-it must abort. Between these two nobody but the log can decide.
+it must abort. Only the log can tell these two apart.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from .writes import Writes, check_kafka_level
 
 
 class Producers:
-    """All on the leader. Raises what `Writes` raises; ProducerFenced if another one has the
-    producer's name now, and ProducerExpired if it appended nothing for a week.
+    """Producers' calls, on the leader. All raise the errors of `Writes`; ProducerFenced if another
+    producer has taken the name, and ProducerExpired after a week without an append.
     """
 
     def __init__(self, writes: Writes) -> None:
@@ -38,11 +38,10 @@ class Producers:
     async def register(
         self, name: str | None, *, held: tuple[int, int] | None = None, timeout_s: float
     ) -> tuple[int, int]:
-        """Return a producer's id and epoch. A name that is in use gets its next epoch, which fences
-        whoever had the last one.
+        """Return a producer's id and epoch. A name in use gets its next epoch, fencing the last.
 
-        With the id and epoch that it `held` so far a producer is fenced if somebody else has the
-        name by now, and may ask again if the answer was lost.
+        A producer that passes the id and epoch it `held` is fenced if another has taken the name
+        since, and may ask again if the answer was lost.
         """
         if held is not None:
             check_kafka_level(self._engine.machine)
@@ -50,7 +49,7 @@ class Producers:
         return cast("tuple[int, int]", await self._writes.call(command, timeout_s))
 
     def state(self, producer: tuple[int, int]) -> TransactionState:
-        """Return how the producer's newest transaction stands. NotReady just after an election."""
+        """Return the state of the producer's newest transaction. NotReady after an election."""
         self._writes.check_intake()
         machine = self._engine.machine
         if machine.applied_term != self._engine.core.term():
@@ -61,7 +60,7 @@ class Producers:
         return state
 
     async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
-        """Open a transaction. TransactionEnded if one is open, whose records must be lost."""
+        """Open a transaction. TransactionEnded if one is open: its records must be lost."""
         await self._mark(producer, is_open=True, timeout_s=timeout_s)
 
     async def abort(self, producer: tuple[int, int], *, timeout_s: float) -> None:

@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from functools import partial
 
 from ...storage.batches.batch import Batch
 from ..engine.engine import Engine
@@ -28,11 +29,11 @@ from ..search.searches import Searches
 from ..state.repeats import receipt
 from ..state.stream import Stream, describe
 from ..types import ReadResult, Receipt, StreamConfig, StreamInfo
-from .batch_reads import BatchReads, check_offset
+from .batch_reads import BatchReads, check_offset, resolve
 
 _TIME_READ_BYTES = 1 << 16
-"""Read at a time to find a timestamp. Little is enough: the time index leads to the right batch,
-but among the newest, which are in memory.
+"""Size of a read that looks for a timestamp. It can be small: the time index leads to the right
+batch, except among the newest, which are in memory.
 """
 
 
@@ -47,13 +48,13 @@ class Reads(BatchReads):
         self._change_waiters = defaultdict(dict)
 
     def attach(self, engine: Engine) -> None:
-        """Read from what this engine has from now on; who waits goes on waiting."""
+        """Read from this engine from now on; waiting readers go on waiting."""
         super().attach(engine)
         self._core = engine.core
         self.searches = Searches(engine.background.indexer, self)
 
     def close(self) -> None:
-        """Refuse those who wait for records."""
+        """Refuse the readers that wait for records."""
         self._is_closed = True
         for waiters in self._change_waiters.values():
             for waiter in waiters:
@@ -67,39 +68,37 @@ class Reads(BatchReads):
         return describe(self.find(name, stream_id))
 
     def stream_config(self, name: str) -> StreamConfig:
-        """A stream's settings, for who asks often. UnknownStream."""
+        """Return a stream's settings without a copy, for frequent callers. UnknownStream."""
         return self.find(name).config
 
     def name_of(self, stream_id: int) -> str | None:
-        """The name of the stream that has this number; looks at all of them."""
+        """Return the name of the stream with this number, by a scan of all streams."""
         self.check_synced()
         streams = self._machine.streams.values()
         return next((each.name for each in streams if each.id == stream_id), None)
 
     def partition_count(self, name: str) -> int:
-        """How many streams a stream is made of, as far as this node knows. One of its partitions is
-        made of itself.
-        """
+        """Return a stream's number of partitions as far as known here; 1 for `orders@2`."""
         streams = self._machine.streams
         return len(partitions_of(streams, name)) if partition_name(name, 1) in streams else 1
 
     def partitions(self, name: str) -> list[str]:
-        """The streams that a stream is made of, itself first; none if there is no such stream."""
+        """Return the names of a stream's partitions, itself first; none if it does not exist."""
         self.check_synced()
         return partitions_of(self._machine.streams, name)
 
     @property
     def is_synced(self) -> bool:
-        """Has this node caught up since it started?"""
+        """True once this node has caught up since it started."""
         return self._core.synced
 
     def check_synced(self) -> None:
-        """Raises NotReady."""
+        """Raise NotReady until this node has caught up."""
         if not self.is_synced:
             raise NotReady("this node has not caught up since it started")
 
     def find(self, name: str, stream_id: str | None = None) -> Stream:
-        """A stream's state. UnknownStream, NotReady; StreamReplaced if it is not `stream_id`."""
+        """Return a stream. Raises UnknownStream, NotReady; StreamReplaced if not `stream_id`."""
         self.check_synced()
         stream = self._machine.streams.get(name)
         if stream is None:
@@ -109,7 +108,7 @@ class Reads(BatchReads):
         return stream
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
-        """The first receipt of the append that used `key`, as it was given."""
+        """Return the first receipt of the append that used `key`, as it was given."""
         found = self.find(stream)
         log_time, clocks = self._machine.log_time, self._engine.clocks
         appended = found.keys.find(key, log_time)
@@ -121,7 +120,7 @@ class Reads(BatchReads):
         return receipt(stream, found.identity, appended, duplicate=False)
 
     async def wait_applied(self, index: int, *, timeout_s: float) -> None:
-        """Wait until entry `index` is applied here; NotCaughtUp after `timeout_s`."""
+        """Wait until Raft index `index` is applied here; NotCaughtUp after `timeout_s`."""
         if self._core.applied_index() >= index:
             return
         waiter = asyncio.get_running_loop().create_future()
@@ -139,7 +138,7 @@ class Reads(BatchReads):
             self._applied_waiters.remove(entry)
 
     def check_offset(self, name: str, offset: int) -> None:
-        """May a read begin there? Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream."""
+        """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if no read begins there."""
         check_offset(self.find(name), offset)
 
     async def read(
@@ -151,8 +150,7 @@ class Reads(BatchReads):
         wait_ms: int = 0,
         stream_id: str | None = None,
     ) -> ReadResult:
-        """Whole batches from the one that holds `offset` (None: log start; negative: from the
-        tail).
+        """Return whole batches from `offset` on (None: the log start; negative: from the tail).
 
         At the high watermark it waits up to `wait_ms` for more. Raises UnknownStream,
         OffsetTrimmed, BeyondHighWatermark, NotReady; StreamReplaced if the name means another
@@ -179,7 +177,7 @@ class Reads(BatchReads):
         )
 
     async def wait_changed(self, names: Sequence[str], timeout_s: float) -> None:
-        """Wait until one of these changes, as `StateMachine.changed` has it. ShuttingDown."""
+        """Wait until one of `names` is in `StateMachine.changed`. Raises ShuttingDown."""
         waiter = asyncio.get_running_loop().create_future()
         for name in names:
             self._change_waiters[name][waiter] = None
@@ -197,9 +195,9 @@ class Reads(BatchReads):
             raise ShuttingDown("this node is shutting down")
 
     async def tail_offset(self, name: str, count: int) -> int:
-        """Offset of the first of the last `count` records; the log start if there are fewer.
+        """Return the offset of the first of the last `count` records; the log start if fewer.
 
-        Where compaction removed records they are counted, in one segment at most.
+        Records of a compacted segment have to be counted by reading, in one segment at most.
         """
         stream = self.find(name)
         for row in reversed(stream.segments.rows()):
@@ -212,10 +210,10 @@ class Reads(BatchReads):
         return stream.log_start_offset
 
     async def _counted_back(self, stream: Stream, start: int, end: int, count: int) -> int:
-        """Offset of the record that has `count - 1` behind it in [start, end)."""
+        """Return the offset of the first of the last `count` records in `[start, end)`."""
         offset = max(start, stream.log_start_offset)
         newest: deque[tuple[int, int]] = deque()
-        """Base offset and records of the batches that matter, as far as they were looked at."""
+        """Base offset and record count of the last batches read, enough for `count` records."""
         held = 0
         while offset < end:
             try:
@@ -238,7 +236,7 @@ class Reads(BatchReads):
         return await self._nth_record(stream, newest[0][0], held - count)
 
     async def _nth_record(self, stream: Stream, base_offset: int, number: int) -> int:
-        """Offset of one record of a batch."""
+        """Return the offset of record `number` in the batch at `base_offset`."""
         start = max(base_offset, stream.log_start_offset)
         batches = await self.batches(stream, start, 0)
         offsets = batches[0].rows()[0] if batches else ()
@@ -246,9 +244,7 @@ class Reads(BatchReads):
         return max(found, stream.log_start_offset)
 
     async def find_timestamp(self, name: str, timestamp_ms: int) -> int:
-        """Offset of the first record whose timestamp is at or after `timestamp_ms`; the high
-        watermark if none.
-        """
+        """Return the first offset stamped `timestamp_ms` or later, else the high watermark."""
         stream = self.find(name)
         offset = -1
         while offset < stream.next_offset:
@@ -272,8 +268,8 @@ class Reads(BatchReads):
         return offset
 
     async def _time_hint(self, stream: Stream, timestamp_ms: int) -> tuple[int, list[Batch]]:
-        """An offset before which no record is at or after `timestamp_ms`, and the batches there, if
-        a file has them. OffsetTrimmed.
+        """Return an offset below which all records are older than `timestamp_ms`, and the batches
+        there if a file has them. Raises OffsetTrimmed.
         """
         start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.recent.swaps
         offset, found = await self._from_files(
@@ -283,9 +279,7 @@ class Reads(BatchReads):
         return offset, found
 
     async def barrier(self, *, timeout_s: float) -> int:
-        """After this, reads here show all that was acknowledged before the call. NoLeader,
-        NotCaughtUp.
-        """
+        """Wait until reads here show every write acknowledged so far. NoLeader, NotCaughtUp."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout_s
         try:
@@ -299,16 +293,11 @@ class Reads(BatchReads):
 
     async def _ask_read_index(self) -> int | None:
         answer: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
-
-        def answered(index: int | None) -> None:
-            if not answer.done():
-                answer.set_result(index)
-
-        self._engine.read_barrier(answered)
+        self._engine.read_barrier(partial(resolve, answer))
         return await answer
 
     def applied(self) -> None:
-        """The engine applied something: wake who waits for it."""
+        """Wake the readers that wait for the entries just applied."""
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):
                 resolve(waiter)
@@ -320,10 +309,5 @@ class Reads(BatchReads):
 
 
 def lag_ms(core: RaftCore) -> int:
-    """Milliseconds since this node last heard from the leader; 0 on the leader."""
+    """Return the milliseconds since this node last heard from the leader; 0 on the leader."""
     return int(min(core.silence_s() * 1000, 2**53))
-
-
-def resolve(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_result(None)

@@ -14,7 +14,7 @@ from ..state.transactions import blame
 
 
 def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge | None:
-    """Why a record of an append, or of a transaction's first that has one, is too large."""
+    """Return the refusal of an append, or a transaction's first, that has too large a record."""
     if isinstance(command, AppendBatch):
         stream = streams.get(command.stream)
         if stream is None or command.record_bytes_max <= stream.record_bytes_max:

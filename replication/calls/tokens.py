@@ -21,31 +21,31 @@ class Tokens:
         self._machine = engine.machine
 
     def now_ms(self) -> int:
-        """What a token's end is compared with."""
+        """Return the wall time that a token's end is compared with."""
         return self._writes.wall_ms()
 
     def find(self, digest: bytes) -> Token | None:
-        """The token of which this is the digest, whether it has ended or not.
+        """Return the token with this digest, whether it has ended or not.
 
-        Raises NotReady: what this node knows from before it stopped may have been revoked since.
+        Raises NotReady: a token that this node knows from before its start may have been revoked.
         """
         self._reads.check_synced()
         return self._machine.tokens.find(digest)
 
     def all(self) -> list[Token]:
-        """In the order in which they were made. NotReady."""
+        """Return all tokens, oldest first. Raises NotReady."""
         self._reads.check_synced()
         return self._machine.tokens.dump()
 
     async def create(self, token: Token, *, timeout_s: float) -> None:
-        """Raises InvalidRequest and what `Writes` raises."""
+        """Create a token. Raises InvalidRequest and the errors of `Writes`."""
         self._writes.check_intake()
         if self._machine.feature_level < 3:
             raise NotReady("a member of the cluster runs an older build, which knows no tokens")
         await self._writes.call(CreateToken(token, self._writes.wall_ms()), timeout_s)
 
     async def revoke(self, name: str, *, timeout_s: float) -> None:
-        """Raises UnknownToken and what `Writes` raises."""
+        """Revoke a token. Raises UnknownToken and the errors of `Writes`."""
         self._writes.check_intake()
         if self._machine.feature_level < 3:
             raise UnknownToken(f"there is no token {name}")

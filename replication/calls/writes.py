@@ -12,7 +12,7 @@ from ...storage.batches.record import Record, encode_records
 from ..config import Limits
 from ..engine.batcher import Pending, Settle
 from ..engine.engine import Engine
-from ..engine.guards import Guard, Placed, UnlessRepeat, Verdict
+from ..engine.guards import AppendCondition, Guard, UnlessRepeat, Verdict
 from ..errors import (
     BatchTooLarge,
     DiskFull,
@@ -41,6 +41,7 @@ from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..types import Append, Receipt, StreamConfig, StreamInfo
+from .batch_reads import resolve
 from .conditions import guard_of
 from .reads import Reads
 from .sizes import too_large
@@ -48,12 +49,12 @@ from .sizes import too_large
 BODY_BYTES_MAX = 4 << 20
 """Largest body of one append, or of all appends of a transaction."""
 LATE_S = 0.05
-"""How often it is looked for commands whose time is over."""
+"""Period of the check for commands that have timed out."""
 
 
 class Writes:
-    """Everything raises NotLeader, NoLeader, Throttled, ShuttingDown (certainly not written), and
-    OutcomeUnknown if leadership was lost or `timeout_s` over with the command in the log.
+    """The leader's writes. All raise NotLeader, NoLeader, Throttled, ShuttingDown (certainly not
+    written), and OutcomeUnknown if leadership or `timeout_s` ends with the command in the log.
     """
 
     def __init__(self, limits: Limits, reads: Reads) -> None:
@@ -61,10 +62,10 @@ class Writes:
         self._reads = reads
         self._engine: Engine
         self.wall_ms: Callable[[], int]
-        """Wall time as the majority has it, ms since the epoch: commands carry it."""
+        """Returns the majority's wall time, ms since the epoch, which commands carry."""
         self._is_closed = False
         self._deadlines: dict[Pending, float] = {}
-        """Of the commands under way, by `clock.now`."""
+        """Deadline of each command under way, by `clock.now`."""
         self._is_watching = False
 
     def attach(self, engine: Engine) -> None:
@@ -77,21 +78,20 @@ class Writes:
         self._is_closed = True
 
     async def append(self, append: Append, *, timeout_s: float) -> Receipt:
-        """Append one batch; returns once it is durable on a majority and applied here.
+        """Append one batch, and return once it is durable on a majority and applied here.
 
-        Raises BatchTooLarge, DiskFull and what apply refuses, too (certainly not written).
+        Also raises BatchTooLarge, DiskFull and apply's refusals (certainly not written).
         """
         command = self._checked(append)
-        conditions = [Placed(append.stream, each, None) for each in append.conditions]
+        conditions = [AppendCondition(append.stream, each, None) for each in append.conditions]
         receipt = await self.call_if(command, len(append.body), conditions, timeout_s)
         return cast("Receipt", receipt)
 
     def submit_append(self, append: Append, settle: Settle, *, timeout_s: float) -> None:
-        """Do what `append` does, for a caller without a task that could wait. `append` has no
-        conditions.
+        """Append a batch without conditions, for a caller that has no task to wait in.
 
-        Raises what refuses it at once. Else `settle` is called later, once, with the receipt or
-        with the ReplicationError; `LATE_S` after the time is over, at most.
+        An immediate refusal is raised. Else `settle` is called later, once, with the receipt or the
+        ReplicationError; at most `LATE_S` after the time is over.
         """
         assert not append.conditions
 
@@ -103,7 +103,7 @@ class Writes:
         self._end_after(timeout_s, pending)
 
     def check_append(self, append: Append) -> None:
-        """Raise what would refuse the append at the moment, for who keeps it until later."""
+        """Raise the refusal that the append would meet now, for a caller that holds it back."""
         self.check_intake()
         command, stream = self._checked(append), self._reads.find(append.stream)
         refusal = self._excess_of(command) or stream.refusal_of(command, stream.next_offset)
@@ -116,7 +116,7 @@ class Writes:
             self._watch()
 
     def _watch(self) -> None:
-        """One timer for all commands under way: one each would cost as much as queueing them."""
+        """Time out late commands. One timer serves all: one each costs as much as queueing."""
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
             pending.settle(_late(pending))
@@ -134,8 +134,8 @@ class Writes:
     async def create_stream(
         self, name: str, config: StreamConfig, *, partitions: int | None = None, timeout_s: float
     ) -> tuple[StreamInfo, bool]:
-        """Create a stream; True if it is new, False if it existed with the same config, and number
-        of partitions if that is said. StreamExists otherwise.
+        """Create a stream; return it, and False if it existed with the same config (and number of
+        partitions, if given). Raises StreamExists if it exists with another.
         """
         if partitions is not None:
             check_kafka_level(self._engine.machine)
@@ -143,9 +143,7 @@ class Writes:
         return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
-        """Give a stream more partitions, so that it has so many in all. UnknownStream;
-        InvalidRequest if it has more.
-        """
+        """Grow a stream to `partitions` in all. UnknownStream; InvalidRequest if it has more."""
         check_kafka_level(self._engine.machine)
         await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
@@ -160,7 +158,7 @@ class Writes:
         return cast("StreamInfo", await self.call(command, timeout_s))
 
     async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
-        """Remove the records below `before`, for ever; returns the log start offset, which may have
+        """Remove the records below `before`, for ever; return the log start offset, which may have
         been above it already. UnknownStream, BeyondHighWatermark.
         """
         return cast("int", await self.call(TrimStream(name, before, self.wall_ms()), timeout_s))
@@ -174,8 +172,8 @@ class Writes:
         key: str | None = None,
         timeout_s: float,
     ) -> Receipt:
-        """Append a record to a stream of the system's, which is created if it is missing; also when
-        the disks are too full for what clients append. `key` is an idempotency key.
+        """Append a record to a system stream, creating it if missing, even when the disks are too
+        full for clients' appends. `key` is an idempotency key.
         """
         if stream not in self._engine.machine.streams:
             await self.create_stream(stream, config or {}, timeout_s=timeout_s)
@@ -194,12 +192,7 @@ class Writes:
         result may be `Verdict.LOOK_AGAIN`: judge the conditions anew.
         """
         settled = asyncio.get_running_loop().create_future()
-
-        def settle(outcome: Any) -> None:
-            if not settled.done():
-                settled.set_result(outcome)
-
-        pending = self.submit(command, body_bytes, settle, guard)
+        pending = self.submit(command, body_bytes, partial(resolve, settled), guard)
         self._end_after(timeout_s, pending)
         try:
             outcome = await settled
@@ -214,12 +207,10 @@ class Writes:
         self,
         command: AppendBatch | Transact,
         body_bytes: int,
-        conditions: Sequence[Placed],
+        conditions: Sequence[AppendCondition],
         timeout_s: float,
     ) -> Any:
-        """Do what `call` does, if the conditions hold. Raises ConditionFailed and what a search
-        raises, too.
-        """
+        """Do `call` if the conditions hold. Also raises ConditionFailed and a search's errors."""
         if not conditions:
             return await self.call(command, timeout_s, body_bytes=body_bytes)
         loop = asyncio.get_running_loop()
@@ -233,9 +224,12 @@ class Writes:
         return outcome
 
     async def _judged(
-        self, command: AppendBatch | Transact, conditions: Sequence[Placed], deadline: float
+        self,
+        command: AppendBatch | Transact,
+        conditions: Sequence[AppendCondition],
+        deadline: float,
     ) -> Guard | UnlessRepeat:
-        """What is known of the conditions now, for when the command's turn comes."""
+        """Check the conditions now, and return the guard that judges the command in its turn."""
         machine, knew_all = self._engine.machine, self._knows_all()
         try:
             self.check_intake()
@@ -250,6 +244,7 @@ class Writes:
         except TimeoutError:
             raise Throttled("its conditions could not be judged in time") from None
         except Refused as refusal:
+            # A new leader judged by a state that may lack entries: its refusal is not final.
             return self._unless_repeat(
                 command, partial(_same, refusal if knew_all else Verdict.LOOK_AGAIN)
             )
@@ -260,7 +255,7 @@ class Writes:
         return UnlessRepeat(command, judge_new, self._engine.machine, knows_all=self._knows_all)
 
     def _knows_all(self) -> bool:
-        """Was everything in the log that is not applied proposed here, in this term?"""
+        """Return whether every entry that is not applied yet was proposed here, in this term."""
         core = self._engine.core
         return core.is_leader and self._engine.machine.applied_term == core.term()
 
@@ -271,17 +266,18 @@ class Writes:
         settle: Settle,
         guard: Guard | UnlessRepeat | None = None,
     ) -> Pending:
-        """Let a command in, or raise what refuses it; `settle` hears its result later, once.
+        """Admit a command or raise its refusal; `settle` gets the outcome later, once.
 
-        `settle` hears, too, that something is too large for the disks or the stream: only then is
-        it certain that it is no repeat.
+        A refusal for the disks' or the stream's size may reach `settle` too: only later is it
+        certain that the command is no repeat.
         """
         engine = self._engine
-        if not isinstance(command, AppendBatch):  # whoever takes its records looks at all of it
+        if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
             check_readable(command)
         try:
             self.check_intake()
         except Throttled as refusal:
+            # A repeat is answered from the state and adds no load: do not throttle it.
             if not isinstance(engine.machine.repeat_of(command), FirstReceipt):
                 raise
             guard = self._unless_repeat(command, partial(_same, refusal))
@@ -298,7 +294,7 @@ class Writes:
         return pending
 
     def _excess_of(self, command: Command) -> Refused | None:
-        """Why its records are too much for the disks, or for their stream as it is now."""
+        """Return the refusal of records that are too much for the disks or for their stream."""
         engine = self._engine
         if engine.batcher.held_bytes > engine.background.room_bytes:
             return DiskFull(
@@ -308,7 +304,7 @@ class Writes:
         return too_large(engine.machine.streams, command)
 
     def check_intake(self) -> None:
-        """Raise what keeps this node from taking a command."""
+        """Raise the error that keeps this node from taking a command, if there is one."""
         if self._is_closed:
             raise ShuttingDown("this node is shutting down")
         core = self._engine.core
@@ -321,13 +317,13 @@ class Writes:
 
 
 def check_kafka_level(machine: StateMachine) -> None:
-    """Raises NotReady while not all members know what Kafka's clients want."""
+    """Raise NotReady until all members know the commands for Kafka (feature level 5)."""
     if machine.feature_level < 5:
         raise NotReady("a member of the cluster runs an older build, which knows nothing of Kafka")
 
 
 def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> AppendBatch:
-    """The command that appends it."""
+    """Return the command that carries out `append`."""
     stamp = append.producer
     return AppendBatch(
         append.stream,
@@ -346,12 +342,12 @@ def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> Append
 
 
 def _same(verdict: Refused | Verdict) -> Refused | Verdict:
-    """What was found stays as it is, whenever it is asked for."""
+    """Return `verdict`: a judgement that stays the same whenever it is asked for."""
     return verdict
 
 
 def _late(pending: Pending) -> ReplicationError:
-    """What became of a command whose time is over."""
+    """Return the error for a command that has timed out."""
     if pending.proposed:
         return OutcomeUnknown("no majority answered in time; it may still commit")
     return Throttled("the leader did not get to it in time")

@@ -37,21 +37,20 @@ from .schedule import due_ends, due_pass
 logger = logging.getLogger(__name__)
 
 STEP_BYTES_MIN = 16 << 10
-"""What a step costs at least, however little it read."""
+"""Bytes that a step is charged at least, however little it read."""
 LATE_S_MAX = 1.0
 WAIT_S = 0.05
-"""For segments that are on their way to the files."""
+"""Pause while segments are on their way to the files."""
 AGAIN_S = 1.0
-"""After something went wrong."""
+"""Pause after a failure."""
 BEHIND_MAX = 16
-"""With more runs than that to do, it works without pauses."""
+"""Pending runs beyond which the compactor works without pauses."""
 FIRST_REQUEST = 1 << 32
-"""Questions to other nodes have higher numbers than those of repairs."""
+"""Start of the compactor's request numbers, above those of repairs."""
 
 
 class Compactor:
     def __init__(self, context: WorkContext, repairs: Repairs, log_ms: Callable[[], int]) -> None:
-        """`log_ms` tells log time."""
         self._jobs = context.jobs
         self._core = context.core
         self._machine = context.machine
@@ -73,12 +72,14 @@ class Compactor:
 
     @property
     def is_passing(self) -> bool:
-        """Is a pass of compaction under way, which this node leads?"""
+        """True while this node, as the leader, makes a compaction pass."""
         return self._pass is not None
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
-        """Called now and then. `is_serving`: another node fetches a snapshot from here, whose
-        segments shall stay. `is_fetching`: this node fetches one, and counts on what it has.
+        """Begin the next step if it is due.
+
+        A snapshot counts on the files that are there: no pass is made while this node `is_serving`
+        one, and no segment is swapped while it `is_fetching` one.
         """
         self._fetcher.stop_waiting(now)
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
@@ -92,7 +93,7 @@ class Compactor:
             self._do_pass(now)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
-        """A copy arrived; False if it was asked for by somebody else."""
+        """Take a copy; return False if it answers a repair's request instead."""
         if message.request < FIRST_REQUEST:
             return False
         self._fetcher.answered(peer, message)
@@ -117,7 +118,7 @@ class Compactor:
         self._next_at = when
         self._jobs.call_at(when, self._wake)
 
-    # ---- what is agreed upon
+    # ---- committed runs, on every node
 
     def _do_run(self) -> None:
         stream_id, run = self._machine.compactions[0]
@@ -131,7 +132,7 @@ class Compactor:
             if self._pass is not None and self._proposed == run:
                 made, self._proposed = self._pass.hand_over(), None
             elif self._pass is not None:
-                # Another leader's: the segments that this pass looks at are about to change.
+                # Another leader's run: the segments that this pass looks at are about to change.
                 self._end_pass()
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
         self._run(partial(or_damage, work.step), partial(self._run_stepped, work))
@@ -164,11 +165,11 @@ class Compactor:
             self._begin_fetch(work.run)
 
     def _is_first(self, run: CompactedRun) -> bool:
-        """Is it still to be done? Its stream may have been deleted."""
+        """Return whether the run is still the next to do; its stream may have been deleted."""
         return bool(self._machine.compactions) and self._machine.compactions[0][1] is run
 
     def _row_of(self, stream_id: int, run: CompactedRun) -> SegmentRow | None:
-        """What has become of a run by now; None if all of it was trimmed away."""
+        """Return the segment that stands for a run by now; None if all of it was trimmed."""
         for stream in self._machine.streams.values():
             if stream.id == stream_id:
                 return stream.segments.row_at(run.base_offset)
@@ -180,9 +181,7 @@ class Compactor:
         self._wake()
 
     def _repaired(self, run: CompactedRun, is_repaired: bool) -> None:
-        """What was to be compacted is readable again; or nobody has it any more, because the others
-        have compacted it.
-        """
+        """Fetch the run's result if its inputs cannot be repaired: peers have compacted theirs."""
         if not is_repaired and self._is_first(run) and not self._is_busy:
             self._begin_fetch(run)
 
@@ -221,7 +220,7 @@ class Compactor:
         if work is not None:
             self._jobs.run(WorkerThread.STREAMS, work.abandon)
 
-    # ---- what the leader proposes
+    # ---- passes, on the leader
 
     def _do_pass(self, now: float) -> None:
         work = self._pass
@@ -232,7 +231,7 @@ class Compactor:
             streams = self._machine.streams.values()
             if self._machine.feature_level >= 3:
                 for end in due_ends(streams, self._log_ms()):
-                    self._propose(end, 0, _ignore)
+                    self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
             plan = due_pass(streams, self._log_ms())
             if plan is None:
                 return
@@ -281,7 +280,3 @@ class Compactor:
         work, self._pass, self._proposed = self._pass, None, None
         if work is not None:
             self._jobs.run(WorkerThread.STREAMS, work.abandon)
-
-
-def _ignore(outcome: object) -> None:
-    """If something was appended meanwhile, the segment ends by itself."""

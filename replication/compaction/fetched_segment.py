@@ -1,4 +1,4 @@
-"""Takes in a compacted segment of another node, where this one cannot make it itself.
+"""A compacted segment fetched from a peer, where this node cannot make it itself.
 
 It takes the segment that the stream's list has now, not that of the run which failed: the others
 may have compacted it again since, and have nothing older any more.
@@ -15,7 +15,7 @@ from .merging import Outcome, is_done
 
 
 class FetchedSegment:
-    """Is put together from copies of its batches. Blocks: runs on the streams thread."""
+    """A segment that is assembled from copies of its batches. Blocks, on the streams thread."""
 
     def __init__(self, files: StreamFiles, stream_id: int, row: SegmentRow) -> None:
         self.due_offset = row.base_offset
@@ -27,7 +27,7 @@ class FetchedSegment:
         self._count = 0
 
     def add(self, data: bytes) -> Outcome:
-        """Take batches from `due_offset` on. What is whole and right takes its place."""
+        """Take batches from `due_offset` on; swap the segment in once it is whole and right."""
         log = self._files.log(self._stream_id)
         if log is None:
             return Outcome.DIFFERS

@@ -32,7 +32,7 @@ class Outcome(Enum):
 
 
 def or_damage(step: Callable[[], T]) -> T | DamagedBatch:
-    """Take a step, and return damage that it meets: that is to be repaired."""
+    """Take a step; damage that it meets is returned, to be repaired."""
     try:
         return step()
     except DamagedBatch as damage:
@@ -48,16 +48,10 @@ def made_of(run: CompactedRun) -> Made:
 
 
 class RunWork:
-    """Does one run on this node: makes the same segment as the leader and swaps it in. The leader
-    has it already, in `made`.
-    """
+    """One run on this node: make the leader's segment again, or take `made`, and swap it in."""
 
     def __init__(
-        self,
-        files: StreamFiles,
-        stream_id: int,
-        run: CompactedRun,
-        made: Merge | None = None,
+        self, files: StreamFiles, stream_id: int, run: CompactedRun, made: Merge | None = None
     ) -> None:
         self.stream_id = stream_id
         self.run = run
@@ -66,7 +60,7 @@ class RunWork:
         self._bitmap: BitmapReader | None = None
 
     def step(self) -> tuple[int, Outcome]:
-        """Go on; the bytes read. Raises DamagedBatch: begin anew once it is repaired."""
+        """Take a step; return the bytes read and the outcome. DamagedBatch: begin anew."""
         log = self._files.log(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
@@ -98,13 +92,13 @@ class RunWork:
 
     @property
     def bytes_written(self) -> int:
-        """By this node, for the segment that is in its place."""
+        """Size of the new segment that this node made."""
         made = self._merge.made if self._merge is not None else None
         return made.size if made is not None else 0
 
     @property
     def records_removed(self) -> int:
-        """By this node, when it put the segment in its place."""
+        """Number of records that this node left out of the new segment."""
         merge = self._merge
         if merge is None or merge.made is None:
             return 0
@@ -117,7 +111,7 @@ class RunWork:
 
 
 def is_done(log: Log, name: SegmentName) -> bool:
-    """Is the segment in its place, or one that was made of that?"""
+    """Return whether the log has this segment, or a later generation of it."""
     return any(
         each.base_offset <= name.base_offset < each.next_offset
         and each.generation >= name.generation
@@ -126,13 +120,13 @@ def is_done(log: Log, name: SegmentName) -> bool:
 
 
 class Step(NamedTuple):
-    """What a step of a pass has come to."""
+    """The result of one step of a pass."""
 
     size: int
     run: CompactedRun | None = None
-    """Made, durable, and to be agreed upon before the next step."""
+    """A run that is made and durable; it has to be committed before the next step."""
     below: int | None = None
-    """The pass has ended: everything below it was looked at."""
+    """Offset below which everything was judged, if the pass has ended."""
 
 
 class PassWork:
@@ -149,9 +143,7 @@ class PassWork:
         self._merge: Merge | None = None
 
     def step(self) -> Step | None:
-        """Go on; None if there is nothing to go on with: what it looked at is gone, or is not
-        written yet. Raises DamagedBatch.
-        """
+        """Take a step; None if the segments are gone, or not written yet. Raises DamagedBatch."""
         log = self._files.log(self.plan.stream_id)
         if log is None:
             return None
@@ -203,7 +195,7 @@ class PassWork:
         return Step(size, CompactedRun(names, end_offset, bitmap, *made, first_offset))
 
     def hand_over(self) -> Merge | None:
-        """Give away what was made, to be put in its place."""
+        """Give the finished merge away, to be swapped in."""
         merge, self._merge = self._merge, None
         return merge
 

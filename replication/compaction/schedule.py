@@ -1,4 +1,4 @@
-"""Says which stream the leader compacts next, and how far.
+"""The compaction schedule: the stream that the leader compacts next, and how far.
 
 Only the leader asks, now and then. What it proposes says which records stay, so replicas compact by
 that entry alone, and all of this may change between versions. Ages are measured in log time, as for
@@ -22,23 +22,21 @@ class Pass(NamedTuple):
     stream_id: int
     cleaned_until: int
     end_offset: int
-    """Where the last segment that takes part ends."""
+    """End offset of the last segment that takes part."""
     tombstones_below: int
     segment_bytes_max: int
     urgency: float
-    """Share of what is new; above 1 if the oldest of it waits for too long."""
+    """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
 
 
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
-    """Return what is to be done first at log time `now_ms`, if anything is."""
+    """Return the most urgent pass at log time `now_ms`, if any is due."""
     due = (found for stream in streams if (found := pass_over(stream, now_ms)) is not None)
     return max(due, key=lambda each: each.urgency, default=None)
 
 
 def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
-    """Yield an end for each newest segment that is as old as it may get: nobody appends to it any
-    more, and it could not be compacted.
-    """
+    """Yield an `EndSegment` for each quiet stream: only sealed segments can be compacted."""
     for stream in streams:
         is_compacted = policy.compacts(stream.config) and not policy.is_immutable(stream.config)
         if is_compacted and stream.has_overdue_segment(now_ms):

@@ -1,4 +1,4 @@
-"""How much room the disk has, so that appends are refused before a write can fail.
+"""The disk's free room, tracked so that appends are refused before a write can fail.
 
 The disk is asked once a second; in between, what goes to the write-ahead log is counted off twice,
 because a stream's file will hold it too. Two marks: below the reserve this node is *short* (it says
@@ -19,7 +19,7 @@ from .forecast import Forecast
 LOOK_S = 1.0
 COPIES = 2
 FULL_SHARE = 8
-"""Full means less than the reserve divided by this."""
+"""Divisor of the reserve: with less than that share free, the disk counts as full."""
 
 
 class Capacity:
@@ -39,7 +39,7 @@ class Capacity:
         self._look_at = float("-inf")
 
     def poll(self) -> None:
-        """Called now and then: look at the disk when it is time."""
+        """Measure the disk if `LOOK_S` has passed."""
         if not self._looking and clock.now() >= self._look_at:
             self._looking = True
             spent = self._spent_bytes
@@ -56,32 +56,30 @@ class Capacity:
         self._forecast.see(self._free_bytes)
 
     def spend(self, size: int) -> None:
-        """`size` bytes go to the write-ahead log."""
+        """Count off `size` bytes that go to the write-ahead log."""
         self._spent_bytes += COPIES * size
 
     @property
     def free_bytes(self) -> int | None:
-        """What is left by all that is known; None before the first look."""
+        """Free bytes at the last look, less those spent since; None before the first look."""
         if self._free_bytes is None:
             return None
         return max(0, self._free_bytes - self._spent_bytes)
 
     def full_in_ms(self) -> int | None:
-        """When the reserve is touched if the disk goes on filling as it did for hours; None if it
-        does not, or if that is not known yet.
-        """
+        """Return the ms until the disk's trend reaches the reserve; None without a trend."""
         if self._free_bytes is None:
             return None
         gone_in_s = self._forecast.gone_in_s(max(0, self._free_bytes - self.reserve_bytes))
         return None if gone_in_s is None else int(gone_in_s * 1000)
 
     def room_bytes(self) -> float:
-        """How much may still be appended before the reserve is touched; below 0 if it is."""
+        """Return the bytes that may be appended above the reserve; negative below it."""
         free = self.free_bytes
         return float("inf") if free is None else (free - self.reserve_bytes) / COPIES
 
     def is_short(self) -> bool:
-        """Is the reserve touched?"""
+        """Return whether the reserve is touched."""
         return self.room_bytes() < 0
 
     def is_full(self) -> bool:

@@ -1,8 +1,7 @@
-"""Writes what was applied into the streams' files, takes checkpoints, and gives up the log that
-they cover.
+"""Persistence: writes applied batches to the streams' files, takes checkpoints, drops old log.
 
-The jobs of the streams thread run in order: what is written before a checkpoint's job is exactly
-what was applied when it was asked for.
+The jobs of the streams thread run in order, so a checkpoint's job finds in the files exactly the
+batches that were applied when it was asked for.
 """
 
 from __future__ import annotations
@@ -25,10 +24,12 @@ logger = logging.getLogger(__name__)
 
 WRITE_BYTES = 256 * 1024
 WRITE_DELAY_S = 0.02
-"""Applied batches are written together when there are so many bytes of them, or the first one has
-waited so long: until then they are served from memory, and the write-ahead log has them."""
+"""Size and delay at which applied batches are written together, since large writes are cheap.
+
+Until then they are served from memory, and the write-ahead log has them.
+"""
 CHECKPOINT_AGAIN_S = 5.0
-"""After one that found no room."""
+"""Pause after a checkpoint that found no room."""
 
 
 class Persistence:
@@ -45,7 +46,7 @@ class Persistence:
         self._is_repaired = not folder.is_repairing
         self._writing = False
         self.write_at = float("inf")
-        """When what was applied has waited long enough for its files."""
+        """Time at which the applied batches are due to be written."""
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
@@ -55,13 +56,15 @@ class Persistence:
         self._pinned_index: int | None = None
         self._log_ages_at = clock.now() + limits.wal_retain_s
         self._aging_index = journal.last_index
-        """The log's end when it was looked at last …"""
+        """The log's last Raft index when it was last rolled by age."""
         self._old_index = 0
-        """… and the time before."""
+        """The log's last Raft index at the roll before that: entries up to it are old."""
 
     def poll(self, pinned_index: int | None, *, is_synced: bool) -> None:
-        """Called now and then. `pinned_index`: what a snapshot covers that somebody fetches.
-        `is_synced`: this node has applied what was committed before it started.
+        """Write batches and take a checkpoint, as they are due.
+
+        `pinned_index`: Raft index of the snapshot that a follower is fetching, if any. `is_synced`:
+        this node has applied everything committed before it started.
         """
         self._pinned_index = pinned_index
         if not self._writing:
@@ -80,9 +83,7 @@ class Persistence:
             self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
 
     def _is_counted_on(self) -> bool:
-        """Does the list of members count on this folder, in the role that it is to have? Then
-        nobody needs what was set aside as damaged.
-        """
+        """Return whether this disk is a member in its final role: damaged files may then go."""
         members, folder = self._machine.members, self._folder
         member = members.get(folder.node_id) if members is not None else None
         if member is None or member.disk_id != folder.disk_id:
@@ -94,7 +95,7 @@ class Persistence:
     def _write_if_due(self) -> None:
         machine, now = self._machine, clock.now()
         if not (machine.unwritten or machine.created):
-            self.write_at = float("inf")  # what waited went with its stream
+            self.write_at = float("inf")  # the waiting batches went with their stream
             return
         if self.write_at == float("inf"):
             self.write_at = now + WRITE_DELAY_S
@@ -102,7 +103,7 @@ class Persistence:
             self._write_now()
 
     def _write_now(self) -> None:
-        """One job at a time, so that a busy node writes large pieces."""
+        """Write all waiting batches in one job, so that a busy node writes large pieces."""
         self._writing, self.write_at = True, float("inf")
         created, self._machine.created = self._machine.created, []
         taken = self._machine.take_unwritten()
@@ -139,7 +140,7 @@ class Persistence:
             self.checkpoint(lambda: None)
 
     def _bytes_since_checkpoint(self) -> int:
-        """Measured once for every index applied: there are many turns without one."""
+        """Return the log's bytes since the checkpoint, cached: most turns apply nothing."""
         covered, applied = self._checkpoint_index, self._machine.applied_index
         if self._measured[:2] != (covered, applied):
             self._measured = (covered, applied, self._journal.bytes_between(covered, applied))
@@ -156,7 +157,7 @@ class Persistence:
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
     def _save(self, snapshot: Snapshot, deleted: list[int]) -> bool:
-        """Returns False if the disk has no room for a checkpoint: the last one stays in force."""
+        """Return False if the disk has no room for a checkpoint: the last one stays in force."""
         states = self._stream_files.sync()
         try:
             checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
@@ -164,6 +165,7 @@ class Persistence:
             if error.errno != errno.ENOSPC:
                 raise
             return False
+        # Only now: the previous checkpoint still named these files.
         self._stream_files.remove(deleted)
         memory.give_back()  # a load leaves a tenth of the memory unused
         return True
@@ -190,12 +192,12 @@ class Persistence:
 
     @property
     def covered_index(self) -> int:
-        """How far the newest checkpoint goes."""
+        """Raft index that the newest checkpoint covers."""
         return self._checkpoint_index
 
     def skip_damaged_log(self, index: int) -> None:
-        """Entries from `index` on cannot be read any more: do without, once a checkpoint covers
-        them. Whoever lacks them fetches a snapshot.
+        """Drop the log that is unreadable from Raft index `index` on, once a checkpoint covers it.
+        A follower that lacks those entries fetches a snapshot.
         """
         if index <= self._checkpoint_index:
             self._journal.wal.forget_through(self._checkpoint_index)
@@ -208,15 +210,16 @@ class Persistence:
             self.checkpoint(lambda: None)
 
     def _age_log(self) -> None:
-        """Now and then have the log go on in another file, so that those before can go by age."""
+        """Roll the log every `wal_retain_s`, so that a quiet cluster's old entries can go too."""
         if clock.now() >= self._log_ages_at:
             self._log_ages_at = clock.now() + self._limits.wal_retain_s
             self._old_index, self._aging_index = self._aging_index, self._journal.last_index
             self._journal.wal.roll()
 
     def _forget_log(self) -> None:
-        """Give up the log that the checkpoint covers, except for what followers may still need.
-        What is old goes in any case, and leaves nothing on the disk.
+        """Drop the log that the checkpoint covers, but for `wal_retain_bytes` kept for followers.
+
+        Old entries go in any case, and their files are not reused: they hold trimmed records.
         """
         journal, covered = self._journal, self._checkpoint_index
         if self._pinned_index is not None:

@@ -1,8 +1,8 @@
-"""Says when a disk is full, if it goes on filling as it did for hours.
+"""The forecast of when a disk is full, if it goes on filling as it did for hours.
 
 An import is no trend. A disk has one that filled in each of the last six hours, or on each of the
-last three days, and the slowest of them counts. What retention bounds stops growing once its oldest
-records are due. After a start it takes six hours until anything is said.
+last three days, and the slowest of them counts. A stream with retention stops growing once its
+oldest records are due. After a start it takes six hours until anything is said.
 """
 
 from __future__ import annotations
@@ -16,25 +16,25 @@ from ..runtime import clock
 
 HOUR_S: Final = 3600.0
 TRENDS: Final = ((1, 6), (24, 3))
-"""So many hours, so many times one after the other."""
+"""Spans that make a trend: the hours of one, and how many in a row."""
 _LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
 
 Bounds: TypeAlias = Callable[[], Iterable[tuple[float, float]]]
-"""Asked for what stops growing: in how many seconds, and how many bytes a second less that is."""
+"""Returns, for each growth that will stop, the seconds until then and its bytes a second."""
 
 
 class Forecast:
     def __init__(self, bounds: Bounds) -> None:
         self._bounds = bounds
         self._free: deque[int] = deque(maxlen=_LOOKS_MAX)
-        """Bytes that were free, an hour apart, the newest last."""
+        """Free bytes, an hour apart, the newest last."""
         self._look_at = float("-inf")
         self._pace = 0.0
         """Bytes a second that the disk loses; not above 0 without a trend."""
         self._ends: list[tuple[float, float]] = []
 
     def see(self, free_bytes: int) -> None:
-        """Called now and then."""
+        """Note the free bytes, once an hour."""
         if clock.now() < self._look_at:
             return
         self._look_at = clock.now() + HOUR_S
@@ -43,16 +43,14 @@ class Forecast:
         self._ends = sorted(self._bounds()) if self._pace > 0 else []
 
     def _slowest(self, hours: int, times: int) -> float:
-        """Bytes a second lost in the slowest of these spans; 0 before all of them were seen."""
+        """Return the bytes a second lost in the slowest of these spans; 0 until all were seen."""
         seen = [*self._free][::-hours][: times + 1]
         if len(seen) <= times:
             return 0.0
         return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
 
     def gone_in_s(self, left_bytes: int) -> float | None:
-        """Return in how many seconds so many bytes are taken; None if nothing says that they will
-        be.
-        """
+        """Return the seconds until `left_bytes` are used up; None if no trend says they will be."""
         pace, passed_s = self._pace, 0.0
         for end_s, less in self._ends:
             taken = pace * (end_s - passed_s)

@@ -1,4 +1,4 @@
-"""What a node has of each stream when it fetches a snapshot: that need not be fetched again."""
+"""The part of each stream that a node holds already, and need not fetch with a snapshot."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ from ...storage.segments.names import SegmentName
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """How far this node's own log of a stream reaches."""
+    """The extent of this node's own log of a stream."""
 
     state: LogState
     digest: bytes
-    """Of its newest batch."""
+    """Digest of the log's newest batch."""
     links: Mapping[int, bytes] = field(default_factory=dict)
-    """What the batches at some offsets, where segments end that are kept, have to carry."""
+    """Chain digest that the next batch has to carry, by the end offset of a kept segment."""
 
     @property
     def newest(self) -> bytes | None:
@@ -28,9 +28,9 @@ class Held:
 
 
 def kept_ends(wanted: LogState, held: LogState) -> list[int]:
-    """Where segments end that are kept, and the next one is to be fetched."""
-    here, ends, is_kept = _sizes(held), list[int](), False
-    for name, size in _sizes(wanted).items():
+    """Return the offsets at which a kept segment is followed by one that has to be fetched."""
+    here, ends, is_kept = segment_sizes(held), list[int](), False
+    for name, size in segment_sizes(wanted).items():
         is_next_kept = here.get(name) == size
         if is_kept and not is_next_kept:
             ends.append(name.base_offset)
@@ -38,6 +38,6 @@ def kept_ends(wanted: LogState, held: LogState) -> list[int]:
     return ends
 
 
-def _sizes(state: LogState) -> dict[SegmentName, int]:
+def segment_sizes(state: LogState) -> dict[SegmentName, int]:
     sizes = (size for _, size in state.segments)
     return dict(zip(state.names(), sizes, strict=True))

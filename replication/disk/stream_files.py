@@ -1,6 +1,4 @@
-"""The streams' logs on disk. Everything here blocks and runs on the streams thread, one job after
-the other.
-"""
+"""The streams' logs on disk. Everything here blocks, and runs on the streams thread."""
 
 from __future__ import annotations
 
@@ -19,10 +17,11 @@ from ..state.file_work import Unwritten
 from .held import Held, kept_ends
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
-"""Apply decides when a segment is sealed, not its size here."""
+"""No size limit: apply decides when a segment is sealed."""
 OPEN_SEGMENTS_MAX = 128
-"""Sealed ones, of all streams; four descriptors each. Who reads here and there in ten million
-records, with segments of 16 MiB, opens none anew.
+"""Sealed segments kept open, of all streams, with four descriptors each.
+
+That is enough for random reads in ten million records in segments of 16 MiB.
 """
 
 
@@ -33,12 +32,12 @@ class StreamFiles:
         self._logs: dict[int, Log] = {}
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.found_damaged: list[tuple[int, DamagedBatch]] = []
-        """What was seen to be damaged when it was opened, by stream id."""
+        """Damage met while the logs were opened, each with its stream's id."""
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
-        """Open what the checkpoint vouches for; folders it does not know are leftovers and go,
-        unless `keeps_others`: a snapshot is being fetched into them. A file that lacks what the
-        checkpoint says is opened all the same, to be repaired.
+        """Open the logs as far as the checkpoint knows them durable; a short file opens for repair.
+
+        Other folders are leftovers and go, unless `keeps_others`: a snapshot is fetched into them.
         """
         known = {self._folder.stream_folder(stream_id) for stream_id in logs}
         for name in self._files.listdir(self._folder.streams_folder):
@@ -62,14 +61,14 @@ class StreamFiles:
         )
 
     def log(self, stream_id: int) -> Log | None:
-        """The stream's log, if it is there."""
+        """Return the stream's log, if it exists."""
         return self._logs.get(stream_id)
 
     def write(
         self, streams: Mapping[int, Unwritten], compacting: Collection[int] = frozenset()
     ) -> None:
-        """Append to the streams' files, without fsync, and trim them. Those in `compacting` keep
-        what is trimmed: a compaction that waits to be done needs it.
+        """Append to the streams' files, without fsync, and trim them. Streams in `compacting` keep
+        their trimmed segments: a pending compaction needs them.
         """
         for stream_id, unwritten in streams.items():
             log = self._logs.get(stream_id)
@@ -83,17 +82,15 @@ class StreamFiles:
             log.trim(unwritten.log_start_offset, keeps_newest=not unwritten.is_emptied)
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
-        """Whole batches from the one that holds `offset`; empty if the stream is gone or ends
-        there. Raises OffsetOutOfRange, also if it was trimmed after the reader looked;
-        DamagedBatch.
+        """Return whole batches from the one that holds `offset`; none if the stream is gone or ends
+        there. Raises DamagedBatch; OffsetOutOfRange, also after a trim that came in between.
         """
         log = self._logs.get(stream_id)
         return log.read(offset, bytes_max) if log is not None else []
 
     def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
-        """An offset at or after `start` before which no record of the files is at or after
-        `timestamp` (ms), and the batch that holds it, if a file does. Raises OffsetOutOfRange if
-        `start` was trimmed meanwhile; DamagedBatch.
+        """Return an offset from `start` on below which all records are older than `timestamp` (ms),
+        and its batch if a file has it. Raises DamagedBatch; OffsetOutOfRange after a trim.
         """
         log = self._logs.get(stream_id)
         if log is None or start >= log.log_end_offset:
@@ -104,12 +101,12 @@ class StreamFiles:
     # ---- damage
 
     def holds(self, stream_id: int, offset: int) -> bool:
-        """Is there a file for this offset, readable or not?"""
+        """Return whether there is a file for this offset, readable or not."""
         log = self._logs.get(stream_id)
         return log is not None and log.first_offset <= offset < log.log_end_offset
 
     def copy(self, stream_id: int, offset: int, bytes_max: int, generation: int) -> bytes | None:
-        """Whole batches from `offset` on, checked, for another node; None if they are not here, or
+        """Return verified batches from `offset` on for another node; None if they are not here, or
         in a segment of another generation. Raises DamagedBatch.
         """
         if self.generation_at(stream_id, offset) != generation:
@@ -118,22 +115,19 @@ class StreamFiles:
         return b"".join(batch.data for batch in batches)
 
     def check(self, stream_id: int, name: SegmentName, position: int, length: int) -> None:
-        """Check a range of a segment, if it was not trimmed away. Raises DamagedBatch.
-
-        Of one that compaction replaced the file is there for a while; nothing is said of it.
-        """
+        """Check a range of a segment, unless it was trimmed or replaced. Raises DamagedBatch."""
         if self.generation_at(stream_id, name.base_offset) == name.generation:
             self._logs[stream_id].check(name.base_offset, position, length)
 
     def generation_at(self, stream_id: int, offset: int) -> int | None:
-        """Of the segment that holds `offset`; None if none does."""
+        """Return the generation of the segment that holds `offset`; None if none does."""
         if not self.holds(stream_id, offset):
             return None
         return self._logs[stream_id].generation_at(offset)
 
     def repair(self, stream_id: int, offset: int, data: bytes) -> tuple[VerifyCursor, int]:
-        """Put another node's copy in the place of damaged batches; where to verify on, and the
-        bytes written. Raises as Log.mend does.
+        """Overwrite damaged batches with a peer's copy; return where to verify on, and the bytes
+        written. Raises BadCopy, DamagedBatch.
         """
         log = self._logs[stream_id]
         last, written = log.mend(offset, data)
@@ -142,8 +136,8 @@ class StreamFiles:
     def verify(
         self, stream_id: int, at: VerifyCursor, bytes_max: int
     ) -> tuple[VerifyCursor, int] | None:
-        """Check the next batches; where to go on and the bytes checked, None at the end. Raises
-        DamagedBatch.
+        """Verify the next batches; return the next cursor and the bytes checked, or None at the
+        end. Raises DamagedBatch.
         """
         log = self._logs.get(stream_id)
         if log is None or at.offset >= log.log_end_offset:
@@ -151,19 +145,17 @@ class StreamFiles:
         return verify(log, at, bytes_max)
 
     def skip_segment(self, stream_id: int, offset: int) -> VerifyCursor:
-        """Where to go on verifying behind the segment that holds `offset`."""
+        """Return the cursor for verifying on after the segment that holds `offset`."""
         if not self.holds(stream_id, offset):
             return VerifyCursor(offset)
         return VerifyCursor(self._logs[stream_id].segment_range(offset).stop)
 
     def sync(self) -> dict[int, LogState]:
-        """Make everything written durable and say how far each log reaches."""
+        """Make everything written durable, and return how far each log reaches."""
         return {stream_id: log.sync() for stream_id, log in self._logs.items()}
 
     def remove(self, stream_ids: Sequence[int]) -> None:
-        """Delete the files of dropped streams and of trimmed segments, once no checkpoint mentions
-        them: when what the last `sync` returned has been saved.
-        """
+        """Delete dropped streams and trimmed segments, once the last `sync` is checkpointed."""
         for stream_id in stream_ids:
             log = self._logs.pop(stream_id, None)
             if log is not None:
@@ -173,7 +165,7 @@ class StreamFiles:
             log.remove_trimmed()
 
     def held(self, wanted: Mapping[int, LogState]) -> dict[int, Held]:
-        """What is here of each stream, durable from now on; `wanted` is what is to be here."""
+        """Sync each stream and return its extent, with the links needed to fetch `wanted`."""
         held = {}
         for stream_id, log in self._logs.items():
             state = log.sync()

@@ -1,6 +1,4 @@
-"""What a node's background work stands on, in one bundle: its parts take it, and what is theirs
-alone beside it.
-"""
+"""The dependencies that all parts of a node's background work share, in one bundle."""
 
 from __future__ import annotations
 
@@ -30,8 +28,6 @@ class WorkContext:
     limits: Limits
     measures: Measures
     propose: Callable[[Command, int, Callable[[Any], None]], None]
-    """Puts a command of this node's own into the log, if it leads: the command, its size, and who
-    wants to hear the result.
-    """
+    """Proposes a command if this node leads; takes the command, its size, and a callback."""
     wake: Callable[[], None]
-    """Makes the next look at all parts come soon."""
+    """Schedules an early poll of the background parts."""

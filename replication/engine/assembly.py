@@ -1,4 +1,4 @@
-"""Puts a node's engine together from what recovery found: for a real node, and for a simulated one.
+"""Assembly of an engine from the recovered data folder, for a real node or a simulated one.
 
 folder ──recover──→ log, state machine, files
                       log → journal → gate → Raft's core → engine
@@ -30,7 +30,7 @@ def assemble(
 ) -> Engine:
     """Return an engine that has not started.
 
-    `machine` stands between the core and the state machine, for who wants to see what is applied.
+    `machine` wraps the state machine, for a caller that wants to observe apply.
     """
     journal = RaftJournal(recovered.wal)
     core = RaftCore(

@@ -5,10 +5,10 @@
     repairs       damaged bytes are replaced from other nodes
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
-    capacity      how much room the disk has
-    reports       what this node tells the others of itself, and they tell it
+    capacity      the disk's free room
+    reports       health and clocks, exchanged between nodes
 
-All of them are looked at every `PERIOD_S`, and as soon as something of theirs has ended.
+All parts are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ logger = logging.getLogger(__name__)
 
 PERIOD_S = 0.02
 KEEP_TIME_S = 600.0
-"""An idle leader tells the log the time so often."""
+"""Period at which an idle leader writes a `Tick` to the log."""
 RELIEVE_S = 3.0
-"""A leader whose disk alone has been short of room for so long hands over. If the others' were
-short too, they would have said so by then.
+"""Time for which a leader's disk alone may be short of room before it hands over. If the others'
+were short too, they would have said so by then.
 """
 
 
@@ -53,18 +53,16 @@ class Background:
         index_files: IndexFiles,
         on_outdated: Callable[[], None],
     ) -> None:
-        """`on_outdated`: a snapshot was fetched, the folder holds something else."""
+        """Build the parts; `on_outdated` is called once a fetched snapshot is ready to install."""
         self._clocks = clocks
         self._core = context.core
         self._machine = context.machine
         self._limits = limits = context.limits
         self._propose = context.propose
         self.poll_at = float("-inf")
-        """When to look at all parts again; `persistence.write_at` may be before that."""
+        """Time of the next poll of all parts; `persistence.write_at` may come first."""
         self.room_bytes = 0.0
-        """How many bytes of appends may wait without making this disk short of room. Below 0: none
-        may, the disks of a majority are short, or this one.
-        """
+        """Bytes of appends that this disk has room for; negative if it or a majority is short."""
         self._relieve_at = 0.0
         self._escape_at = 0.0
         self._leave_at = 0.0
@@ -107,14 +105,14 @@ class Background:
         )
 
     def retune(self) -> None:
-        """Settings have changed: tell those that keep a copy of theirs."""
+        """Hand changed settings to the parts that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
 
     def hurry(self) -> None:
-        """Have the next turn look at all of it."""
+        """Have the next turn poll all parts."""
         self.poll_at = float("-inf")
 
     def poll(self, now: float, *, log_hangs: bool) -> None:
@@ -123,6 +121,7 @@ class Background:
         self._clocks.poll(now)
         self.reports.poll(now)
         self._watch_disk(now, log_hangs=log_hangs)
+        # Only with an entry of its own term applied does a leader's state hold all earlier commits.
         if core.is_leader and self._machine.applied_term == core.term():
             self._propose_trims(now)
             self._keep_time(now)
@@ -138,7 +137,7 @@ class Background:
         self.persistence.poll(snapshots.pinned_index, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:
-        """Take a message that belongs to one of the parts."""
+        """Dispatch a message to the part that it is for."""
         if isinstance(message, SnapshotRead):
             self.snapshots.on_read(peer, message)
         elif isinstance(message, SnapshotData):
@@ -149,9 +148,7 @@ class Background:
             self.repairs.on_data(peer, message)
 
     def _propose_trims(self, now: float) -> None:
-        """On the leader: let go what no stream has to keep, judged by a state that lacks nothing
-        committed before this leader.
-        """
+        """Propose trims for the records that no retention setting keeps."""
         if now < self._retention_at:
             return
         self._retention_at = now + self._limits.retention_period_s
@@ -161,13 +158,13 @@ class Background:
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
 
     def _keep_time(self, now: float) -> None:
-        """On the leader: after a restart of all nodes the log alone knows what time it was."""
+        """Propose a `Tick` now and then: after a restart of all nodes only the log has the time."""
         if now >= self._tick_at and self._machine.feature_level >= 2:
             self._tick_at = now + KEEP_TIME_S
-            self._propose(Tick(self._clocks.log_ms()), 0, _ignore)
+            self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 
     def _leave_if_drained(self, now: float) -> None:
-        """A drained node leads no longer than until another one can."""
+        """Hand leadership over if this node is drained and another one can lead."""
         core = self._core
         if now >= self._leave_at and core.members.is_drained and core.may_change_members():
             successor = core.successor()
@@ -177,9 +174,7 @@ class Background:
                 core.hand_over(successor)
 
     def _watch_disk(self, now: float, *, log_hangs: bool) -> None:
-        """Tell the core how much room there is; a leader whose disk alone is short, or hangs, gives
-        way: nothing commits that is not durable here, too.
-        """
+        """Tell the core the disk's room; hand over if a leader's disk alone is short or hangs."""
         core = self._core
         self.capacity.poll()
         core.disk_is_short = self.capacity.is_short()
@@ -187,6 +182,7 @@ class Background:
         # A follower knows only of its own disk; it may lead, and take appends, at any moment.
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
+        # Nothing commits that is not durable on the leader, so its disk holds up everybody.
         if core.is_leader and log_hangs:
             if now >= self._escape_at:
                 self._escape_at = now + RELIEVE_S
@@ -204,12 +200,8 @@ class Background:
             self._core.hand_over(successor)
 
 
-def _ignore(outcome: object) -> None:
-    """Nobody waits for it."""
-
-
 def _trimmed(stream: str, start: int, outcome: object) -> None:
-    """Retention has moved a stream's start from `start`, unless somebody was faster."""
+    """Log the records that retention removed from `start` on, unless another trim was first."""
     if isinstance(outcome, int) and outcome > start:
         extra = {"stream": stream, "first": start, "last": outcome - 1}
         logger.info("retention removed records", extra=extra)

@@ -15,7 +15,7 @@ from ..state.commands import Command, encode_commands
 from .guards import Guard, UnlessRepeat, Verdict
 
 COMMAND_OVERHEAD_BYTES = 128
-"""Counted per command beside its body, so that many small ones are bounded too."""
+"""Bytes counted per command beside its body, so that many small ones are bounded too."""
 COMMANDS_PER_ENTRY_MAX = 10_000
 
 Settle = Callable[[Any], None]
@@ -35,10 +35,10 @@ class Pending:
     ) -> None:
         self.command = command
         self.guard = guard
-        """Says whether it may be proposed; `Verdict.LOOK_AGAIN` may be its outcome then."""
+        """Condition for proposing the command; `Verdict.LOOK_AGAIN` may then be the outcome."""
         self.size = body_bytes + COMMAND_OVERHEAD_BYTES
         self.proposed = False
-        """Part of an entry: from here on only the log knows its fate."""
+        """True once the command is in an entry: from then on only the log knows its fate."""
         self._settle: Settle | None = settle
 
     def settle(self, outcome: Any) -> None:
@@ -47,7 +47,7 @@ class Pending:
             settle(outcome)
 
     def abandon(self) -> None:
-        """Nobody waits any more."""
+        """Drop the callback: the caller has stopped waiting."""
         self._settle = None
 
     @property
@@ -63,12 +63,12 @@ class Entry:
     ) -> None:
         self.size = size
         self.number = number
-        """Of its first command: counts all that this node proposed."""
+        """Number of the entry's first command, among all that this node has proposed."""
         self._parts = parts
         self._on_end = on_end
 
     def commands(self) -> Iterator[tuple[int, Command]]:
-        """With their numbers."""
+        """Yield the commands with their numbers."""
         for number, part in enumerate(self._parts, self.number):
             yield number, part.command
 
@@ -87,13 +87,13 @@ class Entry:
 class Batcher:
     def __init__(self, entry_bytes_max: int) -> None:
         self.bytes = 0
-        """Of the commands that wait to be proposed."""
+        """Size of the commands that wait to be proposed."""
         self.held_bytes = 0
-        """Of these and of those whose entries are under way."""
+        """Size of the waiting commands plus the entries under way."""
         self._entry_bytes_max = entry_bytes_max
         self._waiting: deque[Pending] = deque()
         self._count = 0
-        """Commands proposed so far."""
+        """Number of commands proposed so far."""
         self._under_way: dict[Entry, None] = {}
 
     def __bool__(self) -> bool:
@@ -101,17 +101,17 @@ class Batcher:
 
     @property
     def full(self) -> bool:
-        """Enough waits for an entry of its own."""
+        """True if the waiting commands fill an entry."""
         return self.bytes >= self._entry_bytes_max
 
     def add(self, pending: Pending, *, first: bool = False) -> None:
-        """Have it wait behind the others, or before them."""
+        """Queue a command at the end, or with `first` at the front."""
         (self._waiting.appendleft if first else self._waiting.append)(pending)
         self.bytes += pending.size
         self.held_bytes += pending.size
 
     def take(self) -> tuple[bytes, Entry] | None:
-        """The next entry's payload and its waiters; None if no command may go into the log now."""
+        """Return the next entry's payload and its waiters; None if no command may be proposed."""
         parts: list[Pending] = []
         held: list[Pending] = []
         size = 0
@@ -139,7 +139,7 @@ class Batcher:
         return encode_commands([part.command for part in parts]), entry
 
     def _may_go(self, pending: Pending, parts: list[Pending]) -> bool:
-        """Judge a guarded command behind `parts`; if it never may go, it is settled."""
+        """Return whether a command may follow `parts`; settle it if its guard says never."""
         guard = pending.guard
         if guard is None or pending.abandoned:
             return True
@@ -151,7 +151,7 @@ class Batcher:
         return False
 
     def _ahead(self, cleared: int, parts: list[Pending]) -> Iterator[tuple[int, Command]]:
-        """The commands under way, and those of the entry being made, behind number `cleared`."""
+        """Yield the commands under way and in `parts` whose numbers are above `cleared`."""
         for entry in self._under_way:
             for number, command in entry.commands():
                 if number > cleared:
@@ -165,7 +165,7 @@ class Batcher:
         self.held_bytes -= entry.size
 
     def refuse_all(self, error: Refused | None = None) -> None:
-        """Not the leader (any more): none of these ever reached the log."""
+        """Refuse all waiting commands, by default with NoLeader: none of them reached the log."""
         waiting, self._waiting = self._waiting, deque()
         self.held_bytes -= self.bytes
         self.bytes = 0

@@ -1,9 +1,9 @@
-"""What time it is, although any node's wall clock may be wrong.
+"""Wall time and log time, right even if a node's wall clock is wrong.
 
 *Wall time* is for stamps that people read. Nodes tell each other their clocks, and the *majority's
 clock* is the median of them: of two, the earlier one. A node goes by its own while that is not
-further off than `offset_max_ms`, and by the majority's else. What is known of the others' clocks
-goes on with this node's monotonic clock, so that a jump of its own is noticed at once.
+further off than `offset_max_ms`, and by the majority's else. Readings of the others' clocks advance
+with this node's monotonic clock, so that a jump of its own is noticed at once.
 
 *Log time* is for windows and ages. It only passes: whoever leads adds the time on its monotonic
 clock to what the log said last (`Tick`), and no wall clock has a part in it.
@@ -20,7 +20,7 @@ from ..state.machine import StateMachine
 
 JUDGE_S = 1.0
 FORGET_S = 5.0
-"""A clock that was not heard of for so long does not count."""
+"""Age at which a reading of another node's clock stops counting."""
 
 
 class Reading:
@@ -33,7 +33,7 @@ class Reading:
         self.heard_at = now
 
     def hear(self, ahead_ms: int, now: float) -> None:
-        """A message that comes late makes a clock look slow: of two, the later reading counts."""
+        """Take the higher of the last two readings: a late message makes a clock look slow."""
         self.ahead_ms, self.newest_ms = max(self.newest_ms, ahead_ms), ahead_ms
         self.heard_at = now
 
@@ -47,7 +47,6 @@ class Clocks:
         core: RaftCore,
         machine: StateMachine,
     ) -> None:
-        """`own_ms`: this node's wall clock."""
         self._own_ms = own_ms
         self.offset_max_ms = offset_max_ms
         self._core = core
@@ -55,41 +54,40 @@ class Clocks:
         self._readings: dict[str, Reading] = {}
         self._low_ms = -math.inf
         self._high_ms = math.inf
-        """The median is this node's own clock if that lies between them, else the nearer one; as ms
-        ahead of the monotonic clock.
-        """
+        """Bounds that clamp the own clock to the median, in ms ahead of the monotonic clock."""
         self._judge_at = float("-inf")
         self._told_ms: int | None = None
         """The log time that was applied last."""
         self._log_ahead_ms = 0
         """Log time, as ms ahead of the monotonic clock."""
 
-    # ---- what time it is
+    # ---- the time
 
     def own_ms(self) -> int:
-        """What this node's wall clock shows, right or wrong."""
+        """Return this node's wall clock, right or wrong, in ms since the epoch."""
         return max(0, self._own_ms())
 
     def wall_ms(self) -> int:
-        """Wall time, ms since the epoch."""
+        """Return wall time in ms since the epoch."""
         own_ms, now_ms = self._own_ms(), clock.now() * 1000
         majority_ms = min(max(own_ms, now_ms + self._low_ms), now_ms + self._high_ms)
         return own_ms if abs(own_ms - majority_ms) <= self.offset_max_ms else int(majority_ms)
 
     def log_ms(self) -> int:
-        """Log time as of now; at feature level 1, wall time."""
+        """Return the current log time; at feature level 1, wall time."""
         if self._machine.feature_level < 2:
             return self.wall_ms()
         now_ms, told_ms = int(clock.now() * 1000), self._machine.log_time
         if told_ms != self._told_ms:
             is_ahead = told_ms > now_ms + self._log_ahead_ms
+            # A leader's own ticks are applied late: following them would lose that time.
             if self._told_ms is None or is_ahead or not self._core.is_leader:
                 self._log_ahead_ms = told_ms - now_ms
             self._told_ms = told_ms
         return now_ms + self._log_ahead_ms
 
     def offsets_ms(self) -> dict[str, int]:
-        """How far each node's clock is ahead of the majority's, for those that are known."""
+        """Return how far each known clock is ahead of the majority's, by node id."""
         now_ms = int(clock.now() * 1000)
         ahead_ms = {peer: reading.ahead_ms for peer, reading in self._readings.items()}
         ahead_ms[self._core.node_id] = self._own_ms() - now_ms
@@ -98,17 +96,17 @@ class Clocks:
 
     @property
     def is_off(self) -> bool:
-        """Is this node's clock further from the majority's than any may be?"""
+        """True if this node's clock is more than `offset_max_ms` from the majority's."""
         return abs(self.offsets_ms()[self._core.node_id]) > self.offset_max_ms
 
     def knows(self, peer: str) -> bool:
-        """Has the node told its clock?"""
+        """Return whether there is a recent reading of the peer's clock."""
         return peer in self._readings
 
     # ---- the others' clocks
 
     def heard(self, peer: str, wall_ms: int) -> None:
-        """The node's wall clock shows that."""
+        """Note a reading of the peer's wall clock."""
         now = clock.now()
         ahead_ms = wall_ms - int(now * 1000)
         if peer in self._readings:
@@ -118,7 +116,7 @@ class Clocks:
         self._judge(now)
 
     def poll(self, now: float) -> None:
-        """Called now and then."""
+        """Keep up with log time, and find the median again every `JUDGE_S`."""
         self.log_ms()
         if now < self._judge_at:
             return
@@ -126,7 +124,7 @@ class Clocks:
         self._judge(now)
 
     def _judge(self, now: float) -> None:
-        """Find the median again."""
+        """Drop stale readings, and find the bounds of the median again."""
         members = {member.id for member in self._core.members.newest.members}
         for peer, reading in list(self._readings.items()):
             if reading.heard_at < now - FORGET_S or peer not in members:

@@ -1,11 +1,11 @@
-"""Drives one node: log, Raft, state machine and files, without knowing asyncio.
+"""The engine: drives one node's log, Raft, state machine and files, without knowing asyncio.
 
 One turn of the event loop is one turn here, however many messages and requests it brought:
 
     waiting commands → one entry ──→ one flush of all that was written      (log_writer.py)
                                      ├→ Raft's tick: send, count, apply
-                                     ├→ entries read back from the disk for who waits for them
-                                     └→ now and then: what no request waits for (background.py)
+                                     ├→ entries read back from the disk, for followers and apply
+                                     └→ now and then: work that no request waits for (background.py)
 
 While a flush runs, commands gather for the next entry. When it ends, Raft counts it, the gate lets
 out the messages that promised it, and the next turn begins. A turn costs as much as a small append,
@@ -54,24 +54,22 @@ from .recovery import Recovered
 logger = logging.getLogger(__name__)
 
 TICK_S = 0.05
-"""So old may log time be when a command is applied."""
+"""Age that log time may have when a command is applied, at most."""
 
 
 @dataclass(frozen=True, slots=True)
 class Host:
-    """Who runs an engine: what it is told."""
+    """The callbacks through which an engine reaches the replica or simulator that runs it."""
 
     emit: Callable[[str, Message], None]
-    """A message for another node."""
+    """Sends a message to another node."""
     on_failure: Callable[[BaseException], None]
-    """The node must end."""
+    """Ends the node."""
     on_applied: Callable[[], None]
     on_members: Callable[[], None]
-    """The log names others now."""
+    """Hears that the members have changed."""
     on_outdated: Callable[[], None]
-    """The folder holds something else than this engine knows of, a snapshot or damage: stop it and
-    recover anew.
-    """
+    """Stops this engine and recovers anew, after a fetched snapshot or damage."""
 
 
 class Engine:
@@ -131,12 +129,12 @@ class Engine:
         self.level = NEWEST_LEVEL
         """The newest feature level that this node knows."""
         self._levels: dict[str, int] = {}
-        """Those that the others said they know."""
+        """Newest feature level that each peer said it knows."""
         self._heard_at = 0
-        """How many messages this node had sent when the last of them said so."""
+        """Number of messages that this node had sent when the last `Hello` came."""
         self._tick_at = float("-inf")
         self._own_commands = 0
-        """Proposed by `_settle_cluster`, and not heard of yet."""
+        """Number of commands from `_settle_cluster` that have no outcome yet."""
 
     # ---- entry points: each may be called at any time on the loop
 
@@ -144,11 +142,11 @@ class Engine:
         self.pump()
 
     def stop(self) -> None:
-        """Nothing happens any more; jobs under way end unheard."""
+        """Stop all steps; the results of jobs under way are dropped."""
         self.stopped = True
 
     def retune(self) -> None:
-        """Settings have changed: tell those that keep a copy of theirs."""
+        """Hand changed settings to the parts that keep a copy."""
         limits = self._limits
         self.core.retime()
         self.machine.recent.resize(limits.cache_bytes)
@@ -190,7 +188,7 @@ class Engine:
         self._guard(self.core.still_receiving, peer)
 
     def read_barrier(self, answer: Callable[[int | None], None]) -> None:
-        """Answer with an index that covers all that was acknowledged so far; None: nobody leads."""
+        """Answer with a Raft index that covers all acknowledged writes; None without a leader."""
         self._guard(self._barrier.ask, answer)
 
     def hand_over(self, peer: str | None) -> bool:
@@ -199,17 +197,17 @@ class Engine:
         return accepted
 
     def change_members(self, config: Config) -> None:
-        """On the leader. Raises MembershipConflict."""
+        """Propose `config`, on the leader. Raises MembershipConflict."""
         self.core.change_members(config)
         self.pump()
 
     def pump(self) -> None:
-        """Have a turn soon; many calls make one turn."""
+        """Schedule a turn; many calls make one turn."""
         if not self._scheduled and not self.stopped:
             self._scheduled = True
             self.runtime.call_soon(self._turn_guarded)
 
-    # ---- steps: what raises ends the node
+    # ---- steps: an exception in one ends the node
 
     def _guard(self, step: Callable[..., Any], *args: Any) -> None:
         """Take one step. A turn follows, unless it returns False."""
@@ -258,7 +256,8 @@ class Engine:
         if self._wal.pending_bytes and not (
             core.has_followers and writer.is_quick(self._wal.pending_bytes)
         ):
-            # Before anything is sent: whoever hears of it wakes up, and may take the processor.
+            # Flush first: a message wakes a follower, which may take the processor. But a leader
+            # that will wait for the flush itself sends first, so that followers write meanwhile.
             writer.flush()
         if self._barrier.is_asked:
             self._barrier.poll()
@@ -278,7 +277,7 @@ class Engine:
         self._arm()
 
     def _announce(self) -> None:
-        """Tell the host what is new."""
+        """Tell the host of new members and newly applied entries."""
         if self.core.members.changes != self._announced_members:
             self._announced_members = self.core.members.changes
             self._host.on_members()
@@ -290,23 +289,23 @@ class Engine:
             self._host.on_applied()
             self.machine.changed.clear()
             if self.batcher.bytes:
-                self.pump()  # somebody may have waited for just that
+                self.pump()  # a guarded command may have waited for these entries
 
     def _flushed(self) -> bool:
-        """A flush has ended between two turns."""
+        """Set the timer after a flush that ended between turns; return whether a turn is due."""
         self._arm()
         return self._is_turn_due()
 
     def _is_turn_due(self) -> bool:
-        """Behind a flush: False if nothing waited for it but what the gate held."""
+        """Return whether anything but the gate's messages waited for the flush."""
         return self.batcher.bytes > 0 or self._wal.has_changes or self.core.has_work()
 
     def _log_is_damaged(self, start: int) -> None:
-        """It cannot be read from entry `start` on."""
+        """Handle a log that cannot be read from Raft index `start` on."""
         if start <= self.core.applied_index():
             self.background.persistence.skip_damaged_log(start)
         else:
-            # Needed here and to be had elsewhere only: recovery sets it aside.
+            # Apply needs these entries, and only other nodes have them: recovery sets it aside.
             self._host.on_outdated()
 
     # ---- the timer
@@ -316,7 +315,7 @@ class Engine:
         return wake if self._log_writer.is_flushing else min(wake, self._log_writer.mark_durable_at)
 
     def _arm(self) -> None:
-        """Have a turn when one is due, if no timer is set for before that."""
+        """Set a timer for the next turn, unless an earlier one is set."""
         wake = self._next_wake()
         if wake < self._armed_for:
             self._armed_for = wake
@@ -325,7 +324,7 @@ class Engine:
     def _timer(self, wake: float) -> None:
         if wake == self._armed_for:
             self._armed_for = float("inf")
-            # A follower's next tick is always ahead, whatever is due.
+            # A follower's next wake always lies ahead, even with a tick due: it takes the turn.
             if self.core.is_leader and self._next_wake() > clock.now():
                 self._arm()
             else:
@@ -343,6 +342,7 @@ class Engine:
             return
         if self.machine.cluster_id is None or self.machine.feature_level < self.level:
             self._settle_cluster()
+        # Group commit: during a flush commands gather, unless they fill an entry already.
         while self.batcher.bytes and (not self._log_writer.is_flushing or self.batcher.full):
             if clock.now() >= self._tick_at:
                 self._tick()
@@ -353,16 +353,14 @@ class Engine:
             self.core.propose(payload, entry)
 
     def _tick(self) -> None:
-        """Say what time it is, in front of what goes into the log next."""
+        """Put a `Tick` with the current log time in front of the waiting commands."""
         self._tick_at = clock.now() + TICK_S
         if self.machine.feature_level >= 2:
             tick = Pending(Tick(self.clocks.log_ms()), 0, lambda outcome: None)
             self.batcher.add(tick, first=True)
 
     def _settle_cluster(self) -> None:
-        """The leader gives a new cluster its id, and raises the feature level once all members know
-        a newer one.
-        """
+        """Propose a new cluster's id, and a higher feature level once all members know one."""
         if self._own_commands:
             return
         commands: list[Command] = []
@@ -374,14 +372,14 @@ class Engine:
             commands.append(RaiseLevel(level, self.clocks.wall_ms()))
         self._own_commands = len(commands)
         for command in reversed(commands):
-            # What clients ask for comes behind: the first stream's id tells the cluster, too.
+            # These go before clients' commands: a stream's id contains the cluster's.
             self.batcher.add(Pending(command, 0, self._settled), first=True)
 
     def _settled(self, outcome: Any) -> None:
         self._own_commands -= 1
 
     def _common_level(self) -> int:
-        """The newest feature level that all members know.
+        """Return the newest feature level that all members know.
 
         As long as one of them runs an older build, others may go back to it. So all have to answer
         once more after the last one said what it knows: by then this node has heard who went back.
@@ -393,6 +391,6 @@ class Engine:
         return min(known) if is_sure or self.machine.cluster_id is None else FIRST_LEVEL
 
     def _propose_later(self, command: Command, size: int, settle: Settle) -> None:
-        """A command of this node's own."""
+        """Queue a command of this node's background work."""
         self.batcher.add(Pending(command, size, settle))
         self.pump()

@@ -1,11 +1,11 @@
-"""Makes a new cluster of one stopped node's data: after a majority of the old one is lost for ever,
-or all of it, and the data came out of a backup.
+"""Forced recovery: a new cluster from one stopped node's data, when a majority is lost for ever or
+the data comes from a backup.
 
 The log up to its end counts as committed, whoever had it. All that follows from it goes into a new
 checkpoint, which replaces the old one by a rename, as any checkpoint does: before that the folder
-belongs to the old cluster, behind it to the new one. The new cluster has another id, so that no
-node with data of the old one is heard. This node alone votes in it at first; the others join with
-empty disks.
+belongs to the old cluster, after it to the new one. The new cluster has another id, so that no node
+with data of the old one is heard. This node alone votes in it at first; the others join with empty
+disks.
 """
 
 from __future__ import annotations
@@ -38,29 +38,29 @@ EVENTS = "_recoveries"
 _COPY_BYTES = 1 << 20
 _READ_BYTES = 1 << 20
 GIVEN_SINCE = 1_000_000
-"""At most so many producers and leases the old cluster has had that this data does not know of."""
+"""Producer ids and leases to skip: the old cluster may have given that many after this data."""
 WRITE_BYTES = 16 << 20
-"""Applied batches that wait for the streams' files."""
+"""Bytes of applied batches at which they are written to the streams' files."""
 
 
 class NotConfirmed(StorageError):
-    """The folder is not of the cluster that was named."""
+    """The folder belongs to another cluster than the one named, or is incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What a reader finds as JSON in the stream `_recoveries`."""
+    """The record of a recovery, as JSON in the stream `_recoveries`."""
 
     node: str
     old_cluster_id: str | None
     new_cluster_id: str
     last_index: int
-    """Of the old cluster's log, as far as this node had it …"""
+    """Last Raft index of the old cluster that this node had."""
     last_term: int
     streams: dict[str, StreamExtent]
-    """… and what was in it. Whatever was acknowledged behind that is lost."""
+    """Extent of each stream at that Raft index. Records acknowledged after it are lost."""
     timestamp: int
-    """ms since the epoch."""
+    """Time of the recovery, ms since the epoch."""
     kept_in: str
     """Folder inside the data folder with the old checkpoint and log, or the backup's address."""
 
@@ -78,7 +78,7 @@ def force(
     `confirmed` is the old cluster's id. Blocks. Raises NotConfirmed, StorageError, OSError: the
     folder is as it was then, and the same call may be made again.
     """
-    # To open it for a node would make a folder of any other.
+    # Check first that this is a data folder: opening it for a node would make one of any folder.
     StoppedFolder.open(path, files).close()
     config = ReplicaConfig(id=node, data=path, raft_address=cluster[node], peers={})
     with closing(open_folder(config, files)) as recovered:
@@ -90,17 +90,17 @@ def force(
         _apply_all(recovered)
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)
-        return found_anew(recovered, cluster, kept_in, files=files)
+        return bootstrap_anew(recovered, cluster, kept_in, files=files)
 
 
-def found_anew(
+def bootstrap_anew(
     recovered: Recovered,
     cluster: Mapping[str, Address],
     kept_in: str,
     *,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
-    """Make what was applied in a folder the beginning of a new cluster. Blocks; raises OSError.
+    """Bootstrap a new cluster from the folder's applied state. Blocks; raises OSError.
 
     `kept_in`: where the old cluster's data can still be found.
     """
@@ -115,7 +115,7 @@ def found_anew(
         time.time_ns() // 1_000_000,
         kept_in,
     )
-    _found(recovered, cluster, done)
+    _bootstrap(recovered, cluster, done)
     snapshot = Snapshot(machine)
     write_applied(recovered)
     sections = snapshot.sections(recovered.stream_files.sync())
@@ -134,7 +134,7 @@ def _apply_all(recovered: Recovered) -> None:
 
 
 def write_applied(recovered: Recovered) -> None:
-    """Put what was applied into the streams' files."""
+    """Write the applied batches to the streams' files."""
     machine, streams = recovered.machine, recovered.stream_files
     for stream in machine.created:
         streams.create(stream.id)
@@ -144,8 +144,8 @@ def write_applied(recovered: Recovered) -> None:
     machine.written(taken)
 
 
-def _found(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:
-    """Apply one entry more, in a term of its own, with which the new cluster begins."""
+def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:
+    """Apply one more entry, in a term of its own, with which the new cluster begins."""
     machine, folder = recovered.machine, recovered.folder
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
@@ -169,10 +169,10 @@ def _event(machine: StateMachine, done: Recovery) -> list[Command]:
 
 
 def _keep_copy(files: FileSystem, path: str, name: str) -> None:
-    """Copy the old checkpoint, log and mark: with them the folder is the old cluster's again."""
+    """Copy the old checkpoint, log and node file: they turn the folder back to the old cluster."""
     target = f"{path}/{name}"
     if files.exists(target):
-        files.remove_folder(target)  # of an attempt that did not come to its end
+        files.remove_folder(target)  # left by an interrupted attempt
     files.make_folder(f"{target}/wal")
     names = [NODE_NAME, *(f"wal/{each}" for each in files.listdir(f"{path}/wal"))]
     if files.exists(checkpoint.path_in(path)):

@@ -1,12 +1,12 @@
-"""Conditions on what a stream holds: no record of a key, or of an index's value, behind an offset.
+"""Conditions on a stream's records: none with a key, or a secondary index's value, from an offset.
 
-Apply cannot look such things up: it only touches memory, and an index is each node's own. The
-leader can, and what it finds is final: an entry is committed only behind exactly the log that the
-leader had in front of it when it proposed it. So the condition is judged when the command is
+Apply cannot look such things up: it only touches memory, and a secondary index is each node's own.
+The leader can, and what it finds is final: an entry is committed only behind exactly the log that
+the leader had in front of it when it proposed it. So the condition is judged when the command is
 proposed, over everything in front of it: first, with time to look at indexes and files, over what
 was applied then (`Watch.checked_to`); then, in the turn that proposes it, over what was applied
-since and over the entries under way. Of those nobody knows yet whether apply takes or refuses them,
-so if one of them has such a record the command waits until it is applied.
+since and over the entries under way. Apply may still take or refuse those, so if one of them has
+such a record the command waits until it is applied.
 
 Whatever else refuses a command before it is proposed goes the same way (`UnlessRepeat`), as what it
 repeats may be under way, too.
@@ -40,12 +40,10 @@ class Verdict(Enum):
     WAIT = auto()
     """A command under way may break the condition, or may itself be refused."""
     LOOK_AGAIN = auto()
-    """So much was applied since the condition was judged that memory no longer has all of it; or
-    the stream is another one now.
-    """
+    """The stream was replaced, or memory lacks some of the records applied since the check."""
 
 
-class Placed(NamedTuple):
+class AppendCondition(NamedTuple):
     """A condition of an append, which may be part of a transaction."""
 
     stream: str
@@ -61,13 +59,13 @@ class Watch:
     ) -> None:
         self.stream = stream
         self.part_index = part_index
-        """Which append of a transaction asks for it."""
+        """Number of the append within its transaction; None outside of one."""
         self._accepts = accepts
         self._checked_to = checked_to
-        """No record below it breaks the condition; it may be above the stream's end."""
+        """Offset below which no record breaks the condition; it may lie beyond the stream's end."""
 
     def follow(self, recent: Recent) -> int | Verdict:
-        """Judge what was applied since; the offset of a record that breaks the condition."""
+        """Check the newly applied records; return the offset of an offender, else a verdict."""
         while self._checked_to < self.stream.next_offset:
             batches = recent.newest(self.stream.id, self._checked_to, _LOOK_BYTES)
             if not batches:
@@ -84,7 +82,7 @@ class Watch:
         return next((record.offset for record in found), None)
 
     def is_broken_by(self, append: AppendBatch) -> bool:
-        """Would the condition be broken if `append` were applied?"""
+        """Return whether applying `append` would break the condition."""
         if append.stream != self.stream.name:
             return False
         return any(
@@ -106,22 +104,18 @@ class Guard:
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`knows_all`: this node has proposed every entry of the log that is not applied yet."""
+        """`knows_all` returns whether this node proposed every entry that is not applied yet."""
         self._command = command
         self._watches = watches
         self._machine = machine
         self._knows_all = knows_all
-        self._cleared = 0
-        """Number of the last command under way that breaks nothing."""
-
-    @property
-    def cleared(self) -> int:
-        return self._cleared
+        self.cleared = 0
+        """Number of the last command under way that is known to break nothing."""
 
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | ConditionFailed:
-        """Judge by the commands proposed behind `cleared`, with their numbers."""
+        """Judge the command by the state and by `ahead`, the numbered commands after `cleared`."""
         if not self._knows_all():
-            return Verdict.WAIT
+            return Verdict.WAIT  # the entries of an earlier leader are not in `ahead`
         if self._machine.repeat_of(self._command) is not None:
             return Verdict.HOLDS  # apply answers it, whatever its conditions are
         for watch in self._watches:
@@ -136,13 +130,14 @@ class Guard:
             for append in _appends_of(command):
                 if any(watch.is_broken_by(append) for watch in self._watches):
                     return Verdict.WAIT
-            self._cleared = number
+            self.cleared = number
         return Verdict.HOLDS
 
 
 class UnlessRepeat:
-    """Refuses a command as soon as it is certain that it repeats nothing. A repeat is answered from
-    the state and costs the log nothing: its disk may be what is short.
+    """A guard that refuses a command only once it is certain to repeat nothing.
+
+    A repeat is answered from the state and costs the log nothing: its disk may be what is short.
     """
 
     cleared = 0
@@ -155,21 +150,23 @@ class UnlessRepeat:
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`judge_new` says what becomes of it, as things are by then, if it repeats nothing."""
+        """`judge_new` returns the command's fate, as things stand by then, if it is no repeat."""
         self._command = command
         self._judge_new = judge_new
         self._machine = machine
         self._knows_all = knows_all
         self._newest: int | None = None
-        """Number of the newest command that was under way at first."""
+        """Number of the newest command that was under way at the first judgement."""
 
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
-        """Judge by the commands under way, with their numbers."""
+        """Judge the command by the state and by `ahead`, the numbered commands under way."""
         if not self._knows_all():
             return Verdict.WAIT  # the stream may have been deleted, and made again, since
         repeat = self._machine.repeat_of(self._command)
         if isinstance(repeat, FirstReceipt):
             return repeat
+        # The original may be under way. Wait only for those that were ahead at first, or a busy
+        # leader would never decide.
         if may_be_repeat(self._command):
             numbers = [number for number, _ in ahead]
             if self._newest is None:

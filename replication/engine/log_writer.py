@@ -1,4 +1,4 @@
-"""Makes what is written to the write-ahead log durable, and reads back what memory no longer has.
+"""The log writer: flushes the write-ahead log, and reads back entries that have left memory.
 
 One flush is under way at a time: what is written meanwhile waits for the next one. The event loop
 waits for a small one where the disk answers quickly: to do something else and come back would take
@@ -23,9 +23,9 @@ from ..runtime.runtime import Runtime, WorkerThread
 logger = logging.getLogger(__name__)
 
 SMALL_BYTES = 4 << 10
-"""The loop waits for a flush of up to this many bytes, on a quick disk."""
+"""Size of the largest flush that the event loop waits for, on a quick disk."""
 MARK_DURABLE_S = 0.05
-"""When nothing was written for so long, a last frame says that all before it is durable."""
+"""Idle time after which one more frame marks the whole log as durable."""
 HANG_S = 2.0
 LOAD_BYTES = 1 << 20
 
@@ -41,14 +41,14 @@ class LogWriter:
         on_flushed: Callable[[], bool],
         on_damaged: Callable[[int], None],
     ) -> None:
-        """`guard` takes a step of the engine, with the arguments behind it.
+        """`guard(step, *args)` runs a step of the engine.
 
         `on_flushed`: a flush that was not waited for has ended; True if a turn is due.
         `on_damaged`: the log cannot be read from this entry on.
         """
         self.is_flushing = False
         self.mark_durable_at = float("inf")
-        """When to call `mark_durable`, if nothing is written before."""
+        """Time at which to call `mark_durable`, if nothing is written before."""
         self._runtime = runtime
         self._jobs = context.jobs
         self._guard = guard
@@ -61,26 +61,27 @@ class LogWriter:
         self._on_flushed = on_flushed
         self._on_damaged = on_damaged
         self._began_at = 0.0
-        """The last flush."""
+        """Start of the last flush, by `clock.now`."""
         self._write_s = 1.0
-        """What a write and its fdatasync took lately."""
+        """Moving average of the time that a write and its fdatasync take."""
         self._marked_lsn = 0
         self._loading: set[int] = set()
 
     def is_quick(self, size: int) -> bool:
-        """Is a flush of so many bytes waited for?"""
+        """Return whether the event loop waits for a flush of `size` bytes."""
         return (
             size <= SMALL_BYTES
+            # With more entries under way, a leader has requests and answers to read meanwhile.
             and not self._core.has_many_waiting
             and self._runtime.may_wait(self._write_s)
         )
 
     def hangs(self, now: float) -> bool:
-        """Has the disk kept a flush waiting for so long that another node should lead?"""
+        """Return whether a flush has taken so long that another node should lead."""
         return self.is_flushing and now - self._began_at > HANG_S
 
     def flush(self) -> bool:
-        """Have what was written made durable; True if it is at once."""
+        """Begin a flush if one is due; return True if it has ended already."""
         if self.is_flushing or not self._wal.pending_bytes:
             return False
         flush = self._wal.begin_flush()
@@ -92,6 +93,7 @@ class LogWriter:
         if not self.is_quick(flush.size_bytes):
             self._runtime.run(WorkerThread.WAL, flush.run, ended_later)
             return False
+        # Still on the worker thread, with a time limit: a disk that hangs must not hang the loop.
         done = self._runtime.run_quickly(WorkerThread.WAL, flush.run, ended_later)
         if done is None:
             return False
@@ -103,10 +105,11 @@ class LogWriter:
         return self._on_flushed()
 
     def _ended(self, flush: Flush, done: Future[None]) -> None:
-        """Count what is durable now."""
+        """Count the flushed entries as durable, and release the messages that waited for them."""
         self.is_flushing = False
-        done.result()
+        done.result()  # a failed write or fsync raises here, and ends the node
         self._write_s += (flush.write_s - self._write_s) / 8
+        # The mark's own flush must not call for another mark.
         if flush.lsn > self._marked_lsn:
             self.mark_durable_at = clock.now() + MARK_DURABLE_S
         self._wal.end_flush(flush)
@@ -116,15 +119,13 @@ class LogWriter:
         self._gate.release()
 
     def mark_durable(self) -> None:
-        """Write a frame which says that all before it is durable: see `Wal.vouch`."""
+        """Mark the log so far as durable, lest rot at its end be taken for a torn write."""
         self.mark_durable_at = float("inf")
         self._wal.vouch()
         self._marked_lsn = self._wal.lsn
 
     def load(self) -> None:
-        """Fetch entries that are no longer in memory, for a follower that lags or for apply after a
-        start.
-        """
+        """Load entries that left memory, for a lagging follower or for apply after a start."""
         wanted, self._journal.wanted = self._journal.wanted, set()
         for start in wanted - self._loading:
             if start <= self._journal.base_index:

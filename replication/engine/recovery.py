@@ -1,4 +1,4 @@
-"""From a data folder to a state: what the checkpoint holds, and the log after it."""
+"""Recovery, the only way from a data folder to a state: the checkpoint, and the log after it."""
 
 from __future__ import annotations
 
@@ -48,8 +48,8 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
 
     Entries after the checkpoint are applied again once a leader says that they are committed.
 
-    What cannot be read is set aside if there are others to fetch it from: the node comes back as
-    one with an empty disk would, by another disk_id, and does not vote on what it lost.
+    A damaged folder is set aside if there are peers to fetch it from: the node comes back as one
+    with an empty disk, under another disk id, and so does not vote on what it lost.
     """
     try:
         return open_folder(config, files)
@@ -114,22 +114,20 @@ def _recover(
 
 
 def _check_log_is_there(folder: DataFolder, files: FileSystem) -> None:
-    """A node that took part in a cluster has a log. Without it, the node does not know what it
-    acknowledged and whom it voted for.
-    """
+    """Raise Damaged if a cluster's node has no log: it has lost its votes and promises."""
     took_part = folder.cluster_id is not None and not folder.is_repairing
     if took_part and not list_segments(files, folder.wal_folder):
         raise Damaged(folder.wal_folder, 0, "the write-ahead log is gone")
 
 
 def _cluster_named(payload: bytes) -> str | None:
-    """The id that an entry gives to its cluster: one of the first in the log does."""
+    """Return the cluster id if the entry has an `InitCluster`, as one of the log's first does."""
     commands = decode_commands(memoryview(payload)[1:])
     return next((each.cluster_id for each in commands if isinstance(each, InitCluster)), None)
 
 
 def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, wal: Wal) -> Members:
-    """The lists of members in the checkpoint and in the log behind it, committed or not."""
+    """Collect the lists of members from the checkpoint and the log after it, committed or not."""
     addresses = {config.id: config.address, **config.peers}
     initial_members = Config.of(Member(node, *address) for node, address in addresses.items())
     joins = config.joins or folder.is_repairing

@@ -1,1 +1,1 @@
-"""Build this node's secondary indexes behind what is applied."""
+"""Build this node's secondary indexes, following apply."""

@@ -14,14 +14,14 @@ from .tree_content import Do, Plan, Read, find_source, records_of
 
 
 class FilterContent:
-    """A filter for each sealed segment: a bloom index, or what reads with `key=` use."""
+    """A filter for each sealed segment: a bloom index, or the filters of reads with `key=`."""
 
-    def __init__(self, files: IndexFiles, stream: Stream, place: IndexRef, on: str) -> None:
+    def __init__(self, files: IndexFiles, stream: Stream, ref: IndexRef, on: str) -> None:
         self.stream = stream
-        self.place = place
+        self.ref = ref
         self.source = find_source(on)
         self.ends: dict[int, int] | None = None
-        """End offset of each segment that has a filter, by base offset; None: not looked yet."""
+        """End offset of each segment that has a filter, by base offset; None until listed."""
         self.records = 0
         self._files = files
         self._building: SegmentFilter | None = None
@@ -42,7 +42,7 @@ class FilterContent:
 
     def plan(self, now: float) -> Plan:
         if self.ends is None:
-            return Do(lambda: self._files.kept_filters(self.place), self._was_listed)
+            return Do(lambda: self._files.kept_filters(self.ref), self._was_listed)
         if self._building is None:
             missing = self._missing()
             if missing is None:
@@ -60,9 +60,7 @@ class FilterContent:
         self.ends = ends
 
     def _missing(self) -> tuple[int, int] | None:
-        """The first sealed segment without a filter, looked for when there are others than at the
-        last look.
-        """
+        """Return the range of the first sealed segment without a filter; rescans on changes."""
         segments = self.stream.segments
         rows = segments.sealed()
         seen = (len(segments), segments.swaps, self.stream.log_start_offset)
@@ -81,8 +79,8 @@ class FilterContent:
 
         def job() -> None:
             for base_offset, end_offset in gone:
-                self._files.remove_filter(self.place, base_offset, end_offset)
-            self._files.keep_filter(self.place, building)
+                self._files.remove_filter(self.ref, base_offset, end_offset)
+            self._files.keep_filter(self.ref, building)
 
         def done(_: object) -> None:
             assert self.ends is not None
@@ -92,7 +90,7 @@ class FilterContent:
         return Do(job, done)
 
     def forget(self, base_offset: int | None = None) -> None:
-        """A file is not what was written: build it again."""
+        """Have a segment's filter built again: its file is damaged."""
         self._seen = None
         if base_offset is not None and self.ends is not None:
             self.ends.pop(base_offset, None)

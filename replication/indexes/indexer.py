@@ -1,4 +1,4 @@
-"""Builds this node's indexes behind what is applied: one step at a time, on a thread of its own.
+"""The indexer: builds this node's secondary indexes a step at a time, on a thread of its own.
 
     loop    plan ──> Recent, or a job on the streams thread: a piece of the log
     index   digest: decode, take values        … or a transaction of what was taken, or a filter
@@ -38,14 +38,13 @@ PIECE_BYTES: Final = 256 << 10
 LOOK_S: Final = 0.01
 """Time between two looks for work, after one that found none."""
 LOOKS_MAX: Final = 64
-"""Indexes asked at a time whether there is work."""
+"""Secondary indexes asked for work in one poll, at most."""
 AGAIN_S: Final = 5.0
-"""After a full disk, or damage in the log."""
+"""Pause after a full disk, or after damage in the log."""
 REST_BUILDING: Final = 3.0
-"""While the node writes, a step of an index that has not caught up yet is followed by so many times
-its own length without one …"""
+"""Rest after a step while the node writes, as a multiple of the step's time, until caught up."""
 REST_LIVE: Final = 1.0
-"""… and of one that has: it must not fall behind."""
+"""Rest after a step once caught up: shorter, so that the secondary index does not fall behind."""
 
 
 class Indexer:
@@ -75,7 +74,7 @@ class Indexer:
         self._flushed_bytes = 0
         self._complained: set[IndexRef] = set()
 
-    # ---- what is asked about them, on the loop
+    # ---- queries, on the loop
 
     def tree(self, stream: Stream, index_id: int) -> TreeContent | None:
         found = self._contents.get((stream.id, index_id))
@@ -86,20 +85,20 @@ class Indexer:
         return found if isinstance(found, FilterContent) else None
 
     def key_filters(self, stream: Stream) -> FilterContent:
-        """Those of a stream whose records somebody reads by key: from now on it has some."""
-        place: IndexRef = (stream.id, KEY)
+        """Return a stream's key filters; the first call has them built from then on."""
+        ref: IndexRef = (stream.id, KEY)
         found = self.filters(stream, KEY)
         if found is None or found.stream is not stream:
-            found = FilterContent(self.files, stream, place, "key")
+            found = FilterContent(self.files, stream, ref, "key")
             self._add(found)
         return found
 
     def hurry(self) -> None:
-        """Somebody waits: look for work at once."""
+        """Look for work at once: a search waits."""
         self._look_at = 0.0
 
     def describe(self, stream_name: str, name: str, definition: IndexDefinition) -> IndexInfo:
-        """The index as this node has it; of one that is gone meanwhile, what it was."""
+        """Describe a secondary index as this node has it; one that is gone, by its definition."""
         stream = self._machine.streams.get(stream_name)
         if stream is None or stream.indexes.get(name) != definition:
             return IndexInfo(name, definition.kind, definition.on, "building", 0.0, 0, 0)
@@ -120,9 +119,7 @@ class Indexer:
     # ---- the work
 
     def poll(self, now: float, *, is_synced: bool) -> None:
-        """Called now and then. `is_synced`: this node has applied what was committed before it
-        started, so that what it does not know is not there any more.
-        """
+        """Begin the next step, once `is_synced`: before, an unknown index may yet be applied."""
         if self._is_busy or now < self._look_at or not is_synced:
             return
         if self._seen != self._machine.index_changes:
@@ -140,7 +137,7 @@ class Indexer:
         self._look_at = now + LOOK_S
 
     def _reconcile(self) -> None:
-        """Begin with indexes that are new, and give up those that are gone."""
+        """Begin the secondary indexes that are new, and remove those that are gone."""
         is_first, self._seen = self._seen < 0, self._machine.index_changes
         wanted: dict[IndexRef, tuple[Stream, str]] = {
             (stream.id, index.id): (stream, name)
@@ -149,18 +146,18 @@ class Indexer:
         }
         streams = {stream.id: stream for stream in self._machine.streams.values()}
         gone = [
-            place
-            for place in self._contents
-            if place not in wanted and not (place[1] == KEY and place[0] in streams)
+            ref
+            for ref in self._contents
+            if ref not in wanted and not (ref[1] == KEY and ref[0] in streams)
         ]
-        for place in gone:
-            del self._contents[place]
-            self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, place))
-        for place, (stream, name) in wanted.items():
-            if place not in self._contents:
+        for ref in gone:
+            del self._contents[ref]
+            self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, ref))
+        for ref, (stream, name) in wanted.items():
+            if ref not in self._contents:
                 definition = stream.indexes[name]
                 if definition.kind == BLOOM:
-                    self._add(FilterContent(self.files, stream, place, definition.on))
+                    self._add(FilterContent(self.files, stream, ref, definition.on))
                 else:
                     self._add(TreeContent(self.files, stream, name, definition))
         self._order = deque(self._contents.values())
@@ -185,7 +182,7 @@ class Indexer:
                 self.key_filters(stream)
 
     def _add(self, content: TreeContent | FilterContent) -> None:
-        self._contents[content.place] = content
+        self._contents[content.ref] = content
         self._order = deque(self._contents.values())
         self._look_at = 0.0
 
@@ -255,19 +252,19 @@ class Indexer:
         done: Future[tuple[object, float]],
     ) -> None:
         result, took_s = done.result()
-        if self._contents.get(content.place) is not content:
+        if self._contents.get(content.ref) is not content:
             self._rest(0.0)
         elif isinstance(result, BadIndex):
             logger.warning("an index is not usable", extra={"reason": str(result)})
             assert isinstance(content, TreeContent)
             content.forget()
-            place = content.place
-            self._run(content, lambda: self.files.remove(place), lambda _: None)
+            ref = content.ref
+            self._run(content, lambda: self.files.remove(ref), lambda _: None)
         elif isinstance(result, NoRoom | OSError):
             self._complain(content, result)
             self._rest(AGAIN_S)
         else:
-            self._complained.discard(content.place)
+            self._complained.discard(content.ref)
             then(result)
             is_writing = self._measures.flushed_bytes != self._flushed_bytes
             self._flushed_bytes = self._measures.flushed_bytes
@@ -276,8 +273,8 @@ class Indexer:
             self._rest(took_s * rest if is_writing else 0.0)
 
     def _complain(self, content: Content, error: Exception) -> None:
-        if content.place not in self._complained:
-            self._complained.add(content.place)
+        if content.ref not in self._complained:
+            self._complained.add(content.ref)
             logger.warning(
                 "an index cannot be written", extra={"reason": str(error), "again_in_s": AGAIN_S}
             )

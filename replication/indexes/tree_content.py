@@ -1,4 +1,4 @@
-"""What one index holds on this node, and what is to be done next for it.
+"""The content of one secondary index on this node, and its next step.
 
 `plan` is asked on the loop; the rest says where it runs. Nothing here is replicated.
 """
@@ -28,26 +28,27 @@ logger = logging.getLogger(__name__)
 PART_ENTRIES: Final = 16_000
 """Entries written in one transaction, which may hold a page for each."""
 BUILDING_ENTRIES_MAX: Final = 300_000
-"""So many, 20 MB, are sorted before they are written, until an index has caught up: keys come in no
-order, and a page that is written for ten of them costs what it does for one."""
+"""Entries (20 MB) sorted before they are written, until caught up: keys come in no order, and
+writing a page for ten of them costs what it does for one.
+"""
 COMMIT_S: Final = 1.0
-"""An index that has caught up is written this often: each time is an fsync."""
+"""Period at which a tree that has caught up is committed; each commit is an fsync."""
 FAR_RECORDS: Final = 200_000
-"""Further behind than this, nothing is synced until it has caught up."""
+"""Lag in records beyond which a tree is not synced until it has caught up."""
 NEAR_RECORDS: Final = 20_000
 PRUNE_VISITS: Final = 2_000
 PRUNE_RECORDS_MIN: Final = 10_000
 CHECK_VISITS: Final = 2_000
 CHECK_STEP_S: Final = 0.1
-"""Between two steps of the walk that looks for rot: ten million entries take eight minutes."""
+"""Time between two steps of the check for rot: ten million entries take eight minutes."""
 CHECK_PAUSE_S: Final = 86_400.0
-"""Between two walks; the first begins once the index has caught up."""
+"""Time between two checks; the first begins once the tree has caught up."""
 _SLICE_RECORDS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """Give `Content.digest` the batches from `offset` on, up to `end`."""
+    """A step that gives `Content.digest` the batches of `[offset, end)`."""
 
     offset: int
     end: int
@@ -55,7 +56,7 @@ class Read:
 
 @dataclass(frozen=True, slots=True)
 class Do:
-    """Run `job` on the index thread, then `done` on the loop."""
+    """A step that runs `job` on the index thread, then `done` on the loop."""
 
     job: Callable[[], object]
     done: Callable[[object], None]
@@ -66,16 +67,16 @@ Plan: TypeAlias = Read | Do | None
 
 class Content(Protocol):
     stream: Stream
-    place: IndexRef
+    ref: IndexRef
 
     def plan(self, now: float) -> Plan:
-        """What to do next, on the loop; None if nothing is due."""
+        """Return the next step, on the loop; None if nothing is due."""
 
     def digest(self, batches: Sequence[Batch], read: Read) -> object:
-        """Take in what was read, on the index thread."""
+        """Take in the batches read, on the index thread."""
 
     def digested(self, result: object, read: Read, now: float) -> None:
-        """Hear what `digest` returned, on the loop."""
+        """Take the result of `digest`, on the loop."""
 
 
 class TreeContent:
@@ -87,27 +88,27 @@ class TreeContent:
         self.stream = stream
         self.name = name
         self.definition = definition
-        self.place: IndexRef = (stream.id, definition.id)
+        self.ref: IndexRef = (stream.id, definition.id)
         self.source = find_source(definition.on)
         self.tree: ValueIndex | None = None
-        """Open, and known to be of this stream's records."""
+        """The tree, once it is open and known to be of this stream's records."""
         self.through = 0
-        """Everything below is in the tree."""
+        """Offset below which every record is in the tree."""
         self.reached = 0
-        """Everything below is in the tree or in `_entries`."""
+        """Offset below which every record is in the tree or in `_runs`."""
         self.is_ready = False
         self.records = 0
-        """Put in since the node started."""
+        """Entries added since the node started."""
         self.is_hurried = False
-        """Somebody waits for what is not in the tree yet."""
+        """True while a search waits for records that are not in the tree yet."""
         self._files = files
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
-        """Entries, each list in order. Changed on the index thread only."""
+        """Sorted lists of entries not committed yet. Changed on the index thread only."""
         self._parts: Iterator[tuple[list[bytes], bool]] | None = None
         self._count = 0
         self._sum = TreeSum()
-        """Of the entries that are not in the tree yet, or above its `through`."""
+        """Checksum of the entries that are not in the tree yet, or above its `through`."""
         self._witness: Witness | None = None
         self._pending_since: float | None = None
         self._pruned_below = 0
@@ -121,7 +122,7 @@ class TreeContent:
         start, end = stream.log_start_offset, stream.next_offset
         if self._opened is None:
             return Do(
-                lambda: self._files.open_tree(self.place, lambda at: end - at > FAR_RECORDS),
+                lambda: self._files.open_tree(self.ref, lambda at: end - at > FAR_RECORDS),
                 self._was_opened,
             )
         if self.tree is None:
@@ -144,7 +145,7 @@ class TreeContent:
         return self._plan_pruning(start, end) or self._plan_check(now)
 
     def _has_caught_up(self, end: int) -> None:
-        """What the stream had when this was planned, up to `end`, is in the tree."""
+        """Mark the tree ready if it covers `end`, the stream's end when the step was planned."""
         if self.through >= end:
             self.is_ready = True
             self.is_hurried = False
@@ -171,15 +172,12 @@ class TreeContent:
         self._witness = opened.witness
 
     def _begin_anew(self, reason: str) -> Do:
-        def remove() -> None:
-            self._files.remove(self.place)
-
         logger.warning("an index is not usable, builds it anew", extra={"reason": reason})
         self.forget()
-        return Do(remove, _nothing)
+        return Do(partial(self._files.remove, self.ref), _nothing)
 
     def forget(self) -> None:
-        """The files are to go, or gone: begin at the stream's start."""
+        """Begin again at the stream's start: the files are gone, or about to go."""
         self._opened = self.tree = None
         self.through = self.reached = self._count = 0
         self._runs, self._parts, self._sum = [], None, TreeSum()
@@ -196,7 +194,7 @@ class TreeContent:
         for batch in batches:
             entries += self.source.entries(records_of(batch, read))
             reached = batch.next_offset
-            clock.sleep(0)  # whoever waits for Python's lock gets it
+            clock.sleep(0)  # lets a waiting thread have Python's lock
         witness = (batches[-1].term, batches[-1].index) if batches else None
         entries.sort()
         self._runs.append(entries)
@@ -212,8 +210,9 @@ class TreeContent:
         self._count += count
 
     def _check_witness(self, batch: object, offset: int) -> None:
-        """The newest record covered has to be the one that was covered: a cluster that lost what
-        was committed has others at the same offsets.
+        """Trust the tree if its newest batch still has the same term and Raft index.
+
+        A cluster that lost committed entries has other records at the same offsets.
         """
         is_there = isinstance(batch, Batch) and batch.base_offset <= offset < batch.next_offset
         if is_there and isinstance(batch, Batch) and (batch.term, batch.index) != self._witness:
@@ -235,7 +234,7 @@ class TreeContent:
             try:
                 tree.add(part, through, proof, self._sum if is_last else TreeSum())
             except BaseException:
-                self._parts = None  # from the first one on again: twice is as good as once
+                self._parts = None  # begin again with the first part: adding twice does no harm
                 raise
             if is_last:
                 self._runs, self._parts, self._sum = [], None, TreeSum()
@@ -277,9 +276,7 @@ class TreeContent:
     # ---- rot
 
     def _plan_check(self, now: float) -> Plan:
-        """Walk over all entries, now and then: an entry that is not there any more would be missed
-        by nobody. BadIndex has the tree built anew.
-        """
+        """Walk all entries now and then, since no search misses a lost one. BadIndex rebuilds."""
         tree = self.tree
         assert tree is not None
         if now < self._check_at:
@@ -300,17 +297,17 @@ class TreeContent:
 
 
 def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
-    """Yield what is in the runs in order, in parts of about PART_ENTRIES, and whether it is the
-    last. Nothing is sorted as a whole: that would hold Python's lock for long.
+    """Yield the runs' entries in order, in parts of about PART_ENTRIES, and whether each part is
+    the last. Nothing is sorted as a whole: that would hold Python's lock for long.
     """
     count = sum(map(len, runs))
     step = max(1, PART_ENTRIES // 256)
-    # Not from the same place of each run on: the sample of short ones would be of small entries.
+    # Each run's sample starts elsewhere: else short runs would give only their small entries.
     sample = sorted(
         entry for number, run in enumerate(runs) for entry in run[number * 29 % step :: step]
     )
-    places = range(1, -(-count // PART_ENTRIES) if sample else 1)
-    bounds = [sample[place * len(sample) // (len(places) + 1)] for place in places]
+    cuts = range(1, -(-count // PART_ENTRIES) if sample else 1)
+    bounds = [sample[cut * len(sample) // (len(cuts) + 1)] for cut in cuts]
     starts = [0] * len(runs)
     for bound in bounds:
         part: list[bytes] = []
@@ -326,9 +323,7 @@ def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
 
 
 def find_source(on: str) -> Source:
-    """The source that `on` names. If this version does not know it (another one let it pass), one
-    that finds nothing.
-    """
+    """Return the source that `on` names; one that finds nothing if this version lacks it."""
     try:
         return source_of(on)
     except ValueError:
@@ -353,4 +348,4 @@ def _end_backfill(tree: ValueIndex) -> None:
 
 
 def _nothing(_: object) -> None:
-    """There is nothing to be done after it."""
+    """Drop a job's result."""

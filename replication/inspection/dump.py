@@ -1,8 +1,8 @@
-"""A stopped node's files as rows: what is in them, for people who look for something.
+"""A stopped node's files as rows, for people who look for something in them.
 
 A row is a flat mapping of names to what JSON can hold. Every row has `file` (as seen from the data
-folder), `position` (byte) and `kind`. Nothing is judged but what cannot be read: a `damage` row,
-or a `remark` where a crash explains it. Bytes that nobody vouches for yet are shown, too.
+folder), `position` (byte) and `kind`. Nothing is judged but what cannot be read: a `damage` row, or
+a `remark` where a crash explains it. Bytes that are not known durable are shown, too.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from ...storage.log.log import LogState
 from ...storage.segments.names import segment_names, store_path
 from ...storage.segments.offset_index import RELATIVE_OFFSET_MAX
 from ...storage.wal.frame import FrameKind, WalFrame, decode_vote
+from ..disk.held import segment_sizes
 from ..errors import BadEntry
 from ..raft.members import decode_config
 from ..raft.upstream import COMMAND, MEMBERS, NOOP
@@ -35,17 +36,17 @@ from ..state.sections import BadCheckpoint, StreamRow, decode_section
 Row: TypeAlias = dict[str, Any]
 
 ITEMS_SHOWN = 16
-"""Longer lists are counted; so are more bytes, and shorter ones shown in hexadecimal."""
+"""Items or bytes shown (bytes in hexadecimal), at most; longer values are only counted."""
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """Everything, if nothing is chosen."""
+    """The parts of a folder to dump; everything if nothing is chosen."""
 
     wal: bool = False
     checkpoint: bool = False
     streams: tuple[str, ...] = ()
-    """Names, or numbers of folders: those that no checkpoint knows have no name."""
+    """Streams by name, or by folder number: one that no checkpoint knows has no name."""
     start: int = 0
     end: int | None = None
     """Raft indexes or offsets [start, end); of no meaning to a checkpoint."""
@@ -59,7 +60,7 @@ class Selection:
         return self.start > 0 or self.end is not None
 
     def holds(self, low: int, high: int) -> bool:
-        """Does the range have anything of [low, high)?"""
+        """Return whether the range overlaps `[low, high)`."""
         return high > self.start and (self.end is None or low < self.end)
 
 
@@ -68,17 +69,17 @@ class UnknownName(Exception):
 
 
 class Dump:
-    """Blocks; changes nothing."""
+    """The dump of one folder. Blocks; changes nothing."""
 
     def __init__(self, folder: StoppedFolder, selection: Selection) -> None:
-        """Raises UnknownName, OSError."""
+        """Resolve the selection's streams. Raises UnknownName, OSError."""
         self._folder = folder
         self._selection = selection
         self._rows = self._stream_rows()
         self._numbers = self._stream_numbers()
 
     def rows(self) -> Iterator[Row]:
-        """Raises OSError."""
+        """Yield the selected rows. Raises OSError."""
         selection = self._selection
         if selection.is_everything:
             yield from self._mark()
@@ -91,8 +92,7 @@ class Dump:
             yield from self._stream(number)
 
     def _row(self, path: str, position: int, kind: str, **fields: object) -> Row:
-        place = {"file": self._folder.relative(path), "position": position, "kind": kind}
-        return place | fields
+        return {"file": self._folder.relative(path), "position": position, "kind": kind} | fields
 
     def _finding(self, finding: Finding) -> Row:
         kind = "damage" if finding.is_damage else "remark"
@@ -138,7 +138,7 @@ class Dump:
                 yield self._frame(seen)
 
     def _is_wanted(self, frame: WalFrame) -> bool:
-        """What is no entry has its place among the entries only by its place in the file."""
+        """Return whether a frame is selected; a range selects entries only."""
         selection = self._selection
         if not selection.is_range:
             return True
@@ -157,7 +157,7 @@ class Dump:
     # ---- the streams' segments
 
     def _stream_rows(self) -> dict[int, StreamRow]:
-        """What the checkpoint in force knows, by the streams' numbers."""
+        """Return the streams of the checkpoint in force, by number."""
         files, path = self._folder.files, checkpoint.path_in(self._folder.path)
         try:
             sections = checkpoint.read(files, path) if files.exists(path) else []
@@ -185,8 +185,7 @@ class Dump:
         stream_folder = folder.stream_folder(number)
         row = self._rows.get(number)
         state = LogState.from_list(row.log) if row is not None else LogState()
-        sizes = (size for _, size in state.segments)
-        known_durable = dict(zip(state.names(), sizes, strict=True))
+        known_durable = segment_sizes(state)
         seams = {each.base_offset: each for each in state.compacted}
         names = segment_names(folder.list_inside(stream_folder))
         for name in names:
@@ -199,7 +198,7 @@ class Dump:
             path = store_path(stream_folder, *name)
             part, durable = FilePart(path, 0, folder.size_of(path)), known_durable.get(name, 0)
             if scan.next_offset != base_offset:
-                # Behind what compaction replaced, or is about to replace, which is shown too.
+                # This follows a segment that compaction replaced, or will, which is shown too.
                 scan = LogScan(folder.files)
             seam = seams.get(base_offset) if durable else None
             for seen in scan.segment(base_offset, [part], known_durable=durable, seam=seam):
@@ -234,7 +233,7 @@ class Dump:
 
 
 def summary(payload: bytes) -> Row:
-    """What a Raft entry asks for."""
+    """Summarise the commands of a Raft entry."""
     kind, body = payload[:1], memoryview(payload)[1:]
     if kind == NOOP:
         return {"commands": ["no-op"]}

@@ -1,4 +1,4 @@
-"""How far a stopped node's data goes: the state behind the last entry of its log.
+"""The extent of a stopped node's data: the state after the last entry of its log.
 
 The log behind the checkpoint is applied in memory, to its end: also entries of which nobody knows
 whether a majority had them. Nothing on the disk is changed.
@@ -27,7 +27,7 @@ class StreamExtent:
     next_offset: int
     records: int
     last_timestamp: int | None
-    """ms since the epoch; None if it never had a record."""
+    """Timestamp of the newest append, ms since the epoch; None if there never was one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,18 +39,16 @@ class Survey:
     last_term: int
     streams: dict[str, StreamExtent]
     damage: str | None
-    """What cannot be read; the rest is as far as the data goes without it."""
+    """The first damage met, if any; the other fields go as far as the data does without it."""
 
     @property
     def reach(self) -> tuple[int, int]:
-        """Of two nodes of a cluster the one with the larger reach has all that was acknowledged, if
-        either has.
-        """
+        """Sort key: of two nodes the greater has all that was acknowledged, if either has."""
         return self.last_term, self.last_index
 
 
 def survey(folder: StoppedFolder) -> Survey:
-    """Blocks, and needs memory for the log behind the checkpoint. Raises StorageError, OSError."""
+    """Survey a folder; blocks, and holds the log's tail in memory. StorageError, OSError."""
     machine = StateMachine(Recent(0), 0)
     damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
     path = checkpoint.path_in(folder.path)
@@ -92,7 +90,7 @@ def replay(machine: StateMachine, entry: Entry) -> None:
 
 
 def log_behind(folder: StoppedFolder, applied_index: int, damages: list[str]) -> list[Entry]:
-    """The entries behind the checkpoint, without those that others replaced."""
+    """Return the entries after the checkpoint, without those that were truncated."""
     entries: dict[int, Entry] = {}
     for found in WalScan(folder.files, folder.wal_folder).run():
         if isinstance(found, Finding):

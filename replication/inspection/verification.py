@@ -1,9 +1,9 @@
 """Everything on a stopped node's disk that has a checksum, read and compared.
 
 In the order in which a start would rely on it: marks, checkpoint, write-ahead log, the streams'
-segments as far as the checkpoint vouches for them, what was staged of another node's snapshot.
+segments as far as the checkpoint knows them durable, what was staged of another node's snapshot.
 
-- *Damage*: what was promised to be durable is bad or gone.
+- *Damage*: bytes known durable are bad or gone.
 - A *remark*: what a crash or an interrupted fetch leaves behind, which the next start deals with.
 
 A committed snapshot that the next start puts in place counts as in place.
@@ -29,13 +29,14 @@ from ...storage.segments.names import (
     segment_names,
     store_path,
 )
-from ..snapshots.staging import FETCHED, FETCHING, PIECE_SUFFIX, piece_place
+from ..disk.held import segment_sizes
+from ..snapshots.staging import FETCHED, FETCHING, PIECE_SUFFIX, parse_piece_name
 from ..state.sections import BadCheckpoint, Meta, StreamRow, decode_section
 
 
 @dataclass(slots=True)
 class Tally:
-    """What was read."""
+    """Counts of everything read."""
 
     bytes: int = 0
     frames: int = 0
@@ -46,7 +47,7 @@ class Tally:
 
 @dataclass(slots=True)
 class _Checkpointed:
-    """What the checkpoint in force says."""
+    """The contents of the checkpoint in force."""
 
     path: str
     meta: Meta | None = None
@@ -62,7 +63,7 @@ class Verification:
     def __init__(
         self, folder: StoppedFolder, advance: Callable[[int], None] = lambda size: None
     ) -> None:
-        """`advance` is told of bytes that have been read, of `bytes_total`. Raises OSError."""
+        """`advance` is told the bytes read, on the way to `bytes_total`. Raises OSError."""
         self.tally = Tally()
         self._folder = folder
         self._advance = advance
@@ -71,7 +72,7 @@ class Verification:
         self.bytes_total = self.tally.bytes + sum(segments) + self._wal_bytes()
 
     def run(self) -> Iterator[Finding]:
-        """Yield what is found, as it is found. Raises OSError."""
+        """Yield the findings as they are made. Raises OSError."""
         self._advance(self.tally.bytes)
         yield from self._folder.findings
         yield from self._checkpointed.findings
@@ -89,7 +90,7 @@ class Verification:
     # ---- checkpoints
 
     def _read_checkpoints(self) -> _Checkpointed:
-        """The one in force is the one that the next start would put in place."""
+        """Return the checkpoint in force: a committed snapshot's, else the node's own."""
         own_path = checkpoint.path_in(self._folder.path)
         own = self._read_checkpoint(own_path)
         if not self._folder.files.exists(own_path + FETCHED):
@@ -212,22 +213,22 @@ class Verification:
             yield Finding(index.path, index.position, reason, is_damage=is_sealed)
 
     def _parts(self, stream_folder: str, wanted: SegmentName, size: int) -> list[FilePart]:
-        """Where the bytes of a segment are: in its file, or partly in a piece yet to be placed."""
+        """Return where a segment's bytes are: in its file, or partly in a staged piece."""
         store = store_path(stream_folder, *wanted)
         if self._checkpointed.is_fetched:
             for name in self._folder.list_inside(stream_folder):
                 if not name.endswith(PIECE_SUFFIX):
                     continue
-                segment, start = piece_place(name)
+                segment, start = parse_piece_name(name)
                 if segment == wanted:
                     piece = FilePart(f"{stream_folder}/{name}", start, size)
                     return [FilePart(store, 0, start), piece]
         return [FilePart(store, 0, size)]
 
-    # ---- what no promise rests on
+    # ---- bytes that are not known durable
 
     def _look_at_staging(self) -> Iterator[Finding]:
-        """A fetch that was interrupted: its pieces are verified before they count."""
+        """Report on an interrupted fetch, whose pieces are verified before they count."""
         folder = self._folder
         fetching = checkpoint.path_in(folder.path) + FETCHING
         if not folder.files.exists(fetching) or self._checkpointed.is_fetched:
@@ -246,7 +247,7 @@ class Verification:
     def _look_at_piece(self, path: str) -> Finding:
         size, good = self._folder.size_of(path), 0
         scan, part = LogScan(self._folder.files), FilePart(path, 0, size)
-        segment, start = piece_place(path.rpartition("/")[2])
+        segment, start = parse_piece_name(path.rpartition("/")[2])
         first = scan.segment(segment.base_offset, [part], known_durable=0)
         for seen in scan.continuation(part) if start else first:
             if not isinstance(seen, Finding):
@@ -256,7 +257,7 @@ class Verification:
         return Finding(path, good, reason, is_damage=False)
 
     def _look_behind(self) -> Iterator[Finding]:
-        """Bytes and files that no checkpoint vouches for, all streams in one remark."""
+        """Report the bytes and files beyond the checkpoint, all streams in one remark."""
         folder = self._folder
         if not self._checkpointed.is_readable:
             reason = "not looked at: what should be there, only the checkpoint could say"
@@ -265,8 +266,7 @@ class Verification:
         checkpointed = {
             store_path(folder.stream_folder(row.id), *name): size
             for row in self._checkpointed.streams
-            for state in [_state(row)]
-            for name, (_, size) in zip(state.names(), state.segments, strict=True)
+            for name, size in segment_sizes(_state(row)).items()
         }
         surplus = [
             folder.size_of(path) - checkpointed.get(path, 0)

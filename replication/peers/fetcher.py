@@ -1,6 +1,6 @@
-"""Fetches bytes from other nodes, for whatever this node lacks.
+"""The fetcher: drives work that needs bytes from other nodes.
 
-The work is a generator: it yields what it waits for, and is sent what came of it.
+The work is a generator: it yields what it waits for, and is sent the result.
 
     answer = yield fetcher.ask(peer, RepairRead, …)     the node's answer, None if it is late
     result = yield job                                  what the job returns, on the streams thread
@@ -20,14 +20,14 @@ from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 
 PIECE_BYTES = 256 << 10
-"""Asked for at a time: other work of that node, and of this one's disk, waits for no more."""
+"""Bytes asked for at a time: other work on either node's disk waits for no more than that."""
 ANSWER_S = 1.0
-"""After that an answer is late: it, or the question, may be lost with a connection."""
+"""Time after which an answer is late: it, or the question, may be lost with a connection."""
 
 
 @dataclass(slots=True)
 class Asked:
-    """Wait for the answer to a question that was sent."""
+    """A step that waits for the answer to a question that was sent."""
 
     peer: str
     question: RepairRead | SnapshotRead
@@ -36,7 +36,7 @@ class Asked:
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Wait until then, by `clock.now`."""
+    """A step that waits until a time by `clock.now`."""
 
     until: float
 
@@ -46,21 +46,21 @@ Steps: TypeAlias = Generator[Asked | Pause | DiskJob, Any, None]
 
 
 class GiveUp(Exception):
-    """Raised by the work itself: it cannot go on."""
+    """The work cannot go on; raised by the work itself."""
 
 
 class Fetcher:
-    """Does one such work at a time."""
+    """The driver of one generator at a time."""
 
     def __init__(
         self, jobs: Jobs, post: Callable[[str, Message], object], first_request: int = 0
     ) -> None:
-        """`post` sends a message to a node; `first_request` is below the numbers of questions."""
+        """`post` sends a message to a node; questions are numbered from `first_request` + 1 on."""
         self._jobs = jobs
         self._post = post
         self._steps: Steps | None = None
         self._asked: dict[int, Asked] = {}
-        """What the work has not taken the answer of yet, by number of the question."""
+        """Questions whose answers the work has not taken yet, by number."""
         self._awaited: Asked | None = None
         self._asked_at = 0.0
         self._request = first_request
@@ -70,13 +70,13 @@ class Fetcher:
         return self._steps is not None
 
     def begin(self, steps: Steps) -> None:
-        """Do this work, and give up what was under way."""
+        """Begin this work, giving up the one under way."""
         self.give_up()
         self._steps = steps
         self._go(None)
 
     def give_up(self) -> None:
-        """Forget the work; answers that still come are nobody's."""
+        """Drop the work; answers that still come are ignored."""
         self._steps = self._awaited = None
         self._asked.clear()
 
@@ -94,7 +94,7 @@ class Fetcher:
         self._post(asked.peer, asked.question)
 
     def answered(self, peer: str, answer: RepairData | SnapshotData) -> bool:
-        """A node's answer arrived; False if the work does not ask for it any more."""
+        """Take a node's answer; return False if the work does not wait for it any more."""
         asked = self._asked.get(answer.request)
         if asked is None or asked.peer != peer or asked.answer is not None:
             return False
@@ -140,7 +140,7 @@ class Fetcher:
             result = self._take(step)
 
     def _done(self, steps: Steps, done: Future[Any]) -> None:
-        """What a job raises counts also when its work was given up."""
+        """Go on with a job's result; its exception is raised even if the work was given up."""
         self._go_on(steps, done.result())
 
     def _go_on(self, steps: Steps, result: Any) -> None:

@@ -1,8 +1,8 @@
 """The two ends of a connection between nodes, on asyncio.
 
 A node speaks on the connections it dialled (`Outbound`) and listens on those the others dialled
-(`Inbound`). The first frame is a `Hello`; who is not welcome is told why (`Refusal`). Whatever does
-not decode closes its connection and nothing else.
+(`Inbound`). The first frame is a `Hello`; a node that is not welcome is told why (`Refusal`).
+Whatever does not decode closes its connection and nothing else.
 
 Bounds: a frame is checked against `FRAME_BYTES_MAX` before it is allocated, a stranger's against
 `HELLO_BYTES_MAX`; a connection whose send buffer passes `SEND_BUFFER_BYTES_MAX` is broken off
@@ -36,23 +36,23 @@ logger = logging.getLogger(__name__)
 SEND_BUFFER_BYTES_MAX = 96 << 20
 BUFFER_BYTES_MIN = 64 << 10
 BUFFER_BYTES_KEPT = 2 << 20
-"""Of what nodes receive: a larger frame's buffer is given back."""
+"""Largest receive buffer that is kept; a larger frame's buffer is given back."""
 HELLO_BYTES_MAX = 4096
-"""A stranger's first frame; what strangers send is kept in memory, and there may be many."""
+"""Size of a stranger's first frame: it is kept in memory, and there may be many strangers."""
 REFUSAL_BYTES_MAX = 4096
 REFUSAL_LINGER_S = 0.25
-"""So long the refused has to read why before its connection is broken off."""
+"""Time that a refused node has to read the reason before its connection is aborted."""
 TLS_BEGIN = b"\x16\x03"
 HELLO_TIMEOUT_S = 5.0
 STRANGERS_MAX = 256
 KEEPALIVE = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
-"""A node that dialled and whose machine is gone is noticed after these seconds and probes."""
+"""TCP keepalive seconds and probes, which notice a dialler whose machine is gone."""
 SILENT_LINK_MS = 5_000
-"""A link whose data stays unacknowledged this long is dead (TCP_USER_TIMEOUT)."""
+"""Time for which sent data may stay unacknowledged before a link is dead (TCP_USER_TIMEOUT)."""
 
 
 class Inbox(Protocol):
-    """Who hears of messages and connections."""
+    """The receiver of messages and connection events: the engine."""
 
     def introduced(self, peer: str, hello: Hello) -> None: ...
     def receive(self, peer: str, message: Message) -> None: ...
@@ -62,11 +62,11 @@ class Inbox(Protocol):
 
 
 class Hub(Protocol):
-    """Where links come together: who knows them all, and who is welcome."""
+    """The owner of all links, which decides who is welcome."""
 
     addresses: dict[str, Address]
     strangers: dict[Inbound, None]
-    """Who has not said yet who it is, the oldest first."""
+    """Connections that have sent no `Hello` yet, the oldest first."""
     inbound: dict[str, Inbound]
     outbound: dict[str, Outbound]
 
@@ -75,16 +75,14 @@ class Hub(Protocol):
 
     def hello(self, peer: str) -> Hello: ...
     def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
-        """Say what is wrong with the other end's certificate if it has to show that it is `node`,
-        or any node; None if nothing is.
-        """
+        """Return why the other end's certificate does not prove it is `node` (None: any node)."""
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
-        """A stranger said who it is; Refused if it has no business here."""
+        """Admit a stranger that has sent its `Hello`, or raise Refused."""
 
     def lost(self, link: Outbound) -> None: ...
     def refuse(self, peer: str, reason: str) -> None:
-        """What was dialled is not `peer`."""
+        """Note that the node dialled is not `peer`."""
 
     def was_refused(self, peer: str, refusal: Refusal) -> None: ...
 
@@ -107,12 +105,12 @@ class Inbound(asyncio.BufferedProtocol):
         self.transport: asyncio.Transport
         self._peers = peers
         self.hello: Hello
-        """What its dialler said of itself."""
+        """The dialler's first frame."""
         self._peer: str | None = None
         self._is_refused = False
         self._buffer = bytearray(BUFFER_BYTES_MIN)
         self._held = 0
-        """So many bytes at its beginning are not taken yet."""
+        """Bytes at the buffer's start that are not consumed yet."""
         self._deadline: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -164,7 +162,7 @@ class Inbound(asyncio.BufferedProtocol):
             self._peers.inbox.still_receiving(self._peer)
 
     def _make_room(self, consumed: int) -> None:
-        """Move the frame that is not whole yet to the buffer's beginning, or have a larger one."""
+        """Move an incomplete frame to the buffer's start, or grow or shrink the buffer."""
         rest = memoryview(self._buffer)[consumed : self._held]
         self._held = len(rest)
         if self._held == len(self._buffer):
@@ -183,7 +181,7 @@ class Inbound(asyncio.BufferedProtocol):
         loop.call_later(REFUSAL_LINGER_S, self.transport.abort)
 
     def _take_frames(self, held: memoryview) -> int:
-        """Hand every complete frame on; returns how many bytes they took."""
+        """Hand every complete frame on, and return the bytes consumed."""
         position = 0
         while len(held) - position >= FRAME_HEAD.size:
             size, digest = FRAME_HEAD.unpack_from(held, position)
@@ -249,7 +247,7 @@ class Outbound(asyncio.Protocol):
         self._peers.lost(self)
 
     def data_received(self, data: bytes) -> None:
-        """All that can come back is a refusal."""
+        """Read a refusal, the only frame that can come back."""
         self._buffer += data
         if len(self._buffer) < FRAME_HEAD.size:
             return

@@ -1,9 +1,9 @@
-"""Whom a node dials, and who is welcome.
+"""A node's peers: which nodes it dials, and which it admits.
 
-Every node dials every other one and speaks only on the connection it dialled; what it hears comes
-on those the others dialled (`links.py`). Of two connections from one node the newest wins, but a
-second node under an id that is in use is turned away. The log says whom a node dials and hears
-(`follow`). Who is turned away is told why, and tries again more slowly.
+Every node dials every other one and speaks only on the connection it dialled; it listens on those
+the others dialled (`links.py`). Of two connections from one node the newest wins, but a second node
+under an id that is in use is turned away. The log says whom a node dials and hears (`follow`). A
+node that is turned away is told why, and tries again more slowly.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ DIAL_TIMEOUT_S = 1.0
 REDIAL_S = (0.05, 0.25)
 REFUSED_REDIAL_S = (0.4, 0.8)
 STRANGER_S = 3.0
-"""For so long after a member has refused it as a stranger, this node counts as one."""
+"""Time for which this node counts as no member after a member has refused it as a stranger."""
 GUESTS_MAX = 16
 
 
@@ -48,14 +48,14 @@ class Peers:
         http_url: str | None,
         certificates: Certificates | None = None,
     ) -> None:
-        """Without `certificates` nodes speak in the clear, and are believed who they are."""
+        """Set up the links; without `certificates` they are plain, and ids are not proven."""
         self.node_id = node_id
         self.addresses: dict[str, Address] = {}
-        """Of all members but this node, and of guests (`_receive_guest`)."""
+        """Addresses of the other members and of guests (`_receive_guest`), by node id."""
         self.hellos: dict[str, Hello] = {}
-        """What the other nodes said of themselves last."""
+        """Each peer's newest `Hello`, by node id."""
         self._machines: dict[str, str] = {}
-        """IP addresses from which they said so."""
+        """The IP address that each of these came from."""
         self.strangers: dict[Inbound, None] = {}
         self.inbound: dict[str, Inbound] = {}
         self.outbound: dict[str, Outbound] = {}
@@ -63,9 +63,9 @@ class Peers:
         self._advertise = advertise
         self._members: Members | None = None
         self._turned_away: dict[str, str] = {}
-        """What was logged last of a node that was refused."""
+        """The reason last logged for each refused node."""
         self.refused_by: dict[str, str] = {}
-        """The nodes that do not want to hear this one, and why."""
+        """The nodes that refuse this one, each with its reason."""
         self._refusals: Counter[str] = Counter()
         self._is_stranger_until = 0.0
         self._http_url = http_url
@@ -94,7 +94,7 @@ class Peers:
             self._dial_soon(peer, 0.0)
 
     def _inbound(self) -> Callable[[], asyncio.BaseProtocol]:
-        """Return what makes the protocol of a connection that another node dialled."""
+        """Return the protocol factory for connections that other nodes dial."""
         certificates = self._certificates
         if certificates is None:
             return lambda: Inbound(self)
@@ -108,9 +108,9 @@ class Peers:
         return lambda: Knocking(handshakes, Inbound(self))
 
     def follow(self, members: Members) -> None:
-        """Speak with these from now on, and with nobody else. First called before `start`."""
+        """Speak with these members from now on, and nobody else. First called before `start`."""
         if self._members is not None and self._members.disk_id != members.disk_id:
-            # They have to hear who this node is now before they hear anything else of it.
+            # This node has a new disk id: peers must get a new `Hello` before any other message.
             for link in self.outbound.values():
                 link.transport.abort()
         self._members = members
@@ -124,14 +124,14 @@ class Peers:
             self._dial_soon(peer, 0.0)
 
     def _leave(self, peer: str) -> None:
-        """It is no member any more, or is somewhere else."""
+        """Abort the links to a peer that was removed or has moved."""
         links = [self.outbound.get(peer), self.inbound.get(peer)]
         for link in links:
             if link is not None:
                 link.transport.abort()
 
     def listen_for(self, inbox: Inbox) -> None:
-        """Tell `inbox` instead from now on, beginning with the connections there are."""
+        """Report to `inbox` from now on, beginning with the open connections."""
         self._inbox = inbox
         for peer, link in self.inbound.items():
             inbox.introduced(peer, link.hello)
@@ -173,7 +173,7 @@ class Peers:
             link.send(message)
 
     def lost(self, link: Outbound) -> None:
-        """`link` broke: tell Raft, and dial again."""
+        """Tell Raft that `link` broke, and dial again."""
         if self.outbound.get(link.peer) is link:
             del self.outbound[link.peer]
             self.inbox.disconnected(link.peer)
@@ -194,56 +194,52 @@ class Peers:
             await asyncio.sleep(delay_s)
             if peer not in self.addresses or peer in self.outbound:
                 return
-            place = self._place(peer, attempt)
+            address = self._address_to_dial(peer, attempt)
             with contextlib.suppress(OSError):
-                if place is not None:
-                    await self._connect(peer, place)
+                if address is not None:
+                    await self._connect(peer, address)
                     return
             delay_s = random.uniform(*REDIAL_S)
 
     async def _dial_once(self, peer: str) -> None:
-        """Dial `peer` at once: it has just dialled this node, so it is up. `_dial` goes on beside
-        this; it may be pausing, or waiting for an answer since the machine was off.
-        """
-        place = self._place(peer, 0)
+        """Dial `peer` back at once: it is up. `_dial` may be pausing, or stuck on a dead host."""
+        address = self._address_to_dial(peer, 0)
         with contextlib.suppress(OSError):
-            if place is not None:
-                await self._connect(peer, place)
+            if address is not None:
+                await self._connect(peer, address)
 
-    async def _connect(self, peer: str, place: Address) -> None:
-        """Raises OSError. Of two connections to `peer` the second one ends itself."""
+    async def _connect(self, peer: str, address: Address) -> None:
+        """Connect to `peer`; a second connection to it ends itself. Raises OSError."""
         tls = self._certificates.current.to_nodes if self._certificates is not None else None
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                await connect(lambda: Outbound(self, peer), place, tls)
+                await connect(lambda: Outbound(self, peer), address, tls)
         except ssl.SSLError as error:
-            self._note(peer, f"no TLS with {place[0]}:{place[1]}: {reason_of(error)}")
+            self._note(peer, f"no TLS with {address[0]}:{address[1]}: {reason_of(error)}")
             raise
         except ValueError as error:
-            # It cannot be an address, but the next one the peer is said to have may.
-            raise OSError(f"{place} is no address") from error
+            # This is no address, but the peer's next one may be.
+            raise OSError(f"{address} is no address") from error
 
-    def _place(self, peer: str, attempt: int) -> Address | None:
-        """Where to dial: as the log says, and in turn where the settings say and it said itself.
+    def _address_to_dial(self, peer: str, attempt: int) -> Address | None:
+        """Return the address to dial: in turn the log's, the settings' and the peer's own.
 
         If the log has this node itself elsewhere, the cluster has moved, or this is a copy of its
-        data, which has to leave it alone: then nobody is dialled where the log says.
+        data, which must leave the original alone: then nobody is dialled where the log says.
         """
         me = self.members.newest.get(self.node_id)
         is_here = me is None or me.address == self._advertise
         hello = self.hellos.get(peer)
-        places = [
+        addresses = [
             self.addresses[peer] if is_here else None,
             self.members.initial_address(peer),
             hello.raft if hello is not None else None,
         ]
-        known = list(dict.fromkeys(place for place in places if place is not None))
+        known = list(dict.fromkeys(address for address in addresses if address is not None))
         return known[(self._refusals[peer] + attempt) % len(known)] if known else None
 
     def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
-        """Say what is wrong with the other end's certificate if it has to show that it is `node`,
-        or any node; None if nothing is.
-        """
+        """Return why the other end's certificate does not prove it is `node` (None: any node)."""
         if self._certificates is None:
             return None
         named = node_named_by(transport.get_extra_info("peercert"))
@@ -252,7 +248,7 @@ class Peers:
         return f"its certificate is for {named or 'no node'}"
 
     def introduced(self, link: Inbound, hello: Hello) -> None:
-        """A stranger said who it is; Refused if it has no business here."""
+        """Admit a stranger that has sent its `Hello`, or raise Refused."""
         unproven = self.why_unproven(link.transport, hello.node)
         refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
         refusal = refusal or why_refused(hello, self.members)
@@ -281,16 +277,16 @@ class Peers:
         self.inbox.introduced(hello.node, hello)
 
     def _is_taken(self, hello: Hello, old: Inbound | None) -> bool:
-        """Does somebody else have this id, somebody who is there?"""
+        """Return whether another living node has this id."""
         if hello.node == self.node_id:
             return True
         return old is not None and old.hello.disk_id != hello.disk_id
 
     def _is_elsewhere(self, hello: Hello, machine: str) -> bool:
-        """Was this data somewhere else before, and do neither log nor settings know it here?
+        """Return whether a known disk speaks from an address that log and settings lack.
 
-        The node has moved, or this is a copy of its data. Somebody has to say: `cute cluster add`.
-        The same port of the same machine is the same place, by whatever name.
+        The node has moved, or this is a copy of its data; an operator has to say which: `cute
+        cluster add`. The same port of the same machine is the same address, by whatever name.
         """
         known = {self.addresses.get(hello.node), self.members.initial_address(hello.node)}
         before = self.hellos.get(hello.node, hello)
@@ -299,9 +295,7 @@ class Peers:
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 
     def _receive_guest(self, hello: Hello) -> Refusal | None:
-        """Answer a *guest*: a member by another list than the newest one here, see `why_refused`.
-        It is one until this node has that list too.
-        """
+        """Admit a *guest*: a member by a list that this node lacks so far, see `why_refused`."""
         if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
             return Refusal("too many guests", is_stranger=False)
         self.addresses[hello.node] = hello.raft
@@ -309,7 +303,7 @@ class Peers:
         return None
 
     def refuse(self, peer: str, reason: str) -> None:
-        """What was dialled is not `peer`: it may be elsewhere."""
+        """Note that the node dialled is not `peer`, which may be at another address."""
         self._refusals[peer] += 1
         self._note(peer, reason)
 
@@ -323,7 +317,7 @@ class Peers:
         logger.warning("refused a node", extra={"peer": node, "reason": reason})
 
     def was_refused(self, peer: str, refusal: Refusal) -> None:
-        """`peer` does not want to hear this node."""
+        """Note that `peer` refuses this node."""
         self._refusals[peer] += 1
         if refusal.is_stranger:
             now = asyncio.get_running_loop().time()
@@ -335,15 +329,15 @@ class Peers:
 
     @property
     def is_stranger(self) -> bool:
-        """Has a member said lately that this node is none?"""
+        """True if a member has lately refused this node as no member."""
         return asyncio.get_running_loop().time() < self._is_stranger_until
 
 
 def why_refused(hello: Hello, members: Members) -> Refusal | None:
-    """What to answer a node that introduces itself; None if it is welcome.
+    """Return the refusal of a node that introduces itself; None if it is welcome.
 
-    Its own word that it is a member counts only where no leader was heard for long, and never that
-    of a node that was removed.
+    A node's own claim to be a member counts only where no leader was heard for long, and never that
+    of a removed node, which still has its key.
     """
     if hello.protocol != PROTOCOL:
         return Refusal(f"protocol {hello.protocol}, here it is {PROTOCOL}", is_stranger=False)
@@ -358,7 +352,7 @@ def why_refused(hello: Hello, members: Members) -> Refusal | None:
     cluster_id = members.cluster_id
     if cluster_id and hello.cluster_id and hello.cluster_id != cluster_id:
         return Refusal(f"{hello.node} belongs to cluster {hello.cluster_id}", is_stranger=False)
-    if members.may_be(hello.node):
+    if members.may_be_member(hello.node):
         return None
     is_newer = hello.members_index > members.index and cluster_id in (None, hello.cluster_id)
     if is_newer and members.is_leaderless and hello.node not in members.newest.former:

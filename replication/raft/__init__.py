@@ -1,1 +1,1 @@
-"""Raft: who leads, what is in the log, what is committed. The only folder that knows pysyncobj."""
+"""Raft: elections, the log and its commit index. The only folder that knows pysyncobj."""

@@ -1,11 +1,11 @@
-"""Who has to be there before a node may lead, and who of them is missing.
+"""The votes that a node needs to lead, and the nodes that it still waits for.
 
-Where the log names the members, a majority of the voters elects. A cluster that is yet to be
-founded takes *all* nodes that the settings name, each with an empty disk. A majority of empty disks
-would not do: they may have replaced those of a cluster whose data the others still have.
+Once the log names the members, a majority of the voters elects. To bootstrap a new cluster takes
+*all* nodes that the settings name, each with an empty disk. A majority of empty disks would not do:
+they may have replaced those of a cluster whose data the others still have.
 
-Somebody who knows that a node is lost can have the cluster founded without it (`go_without`),
-unless a node that is there has data.
+An operator who knows that a node is lost can bootstrap without it (`go_without`), unless a
+connected node has data.
 """
 
 from __future__ import annotations
@@ -18,15 +18,15 @@ from .messages import Hello
 
 
 class Bootstrap:
-    """The other nodes, as one node sees them while nobody leads."""
+    """One node's view of its peers while connected is no leader."""
 
     def __init__(self, members: Members, is_connected: Callable[[str], bool]) -> None:
         self._members = members
         self._is_connected = is_connected
         self._hellos: dict[str, Hello] = {}
-        """What the others said of themselves."""
+        """Each peer's newest `Hello`, by node id."""
         self._lost: frozenset[str] = frozenset()
-        """Nodes without which the cluster is founded."""
+        """Ids of the nodes that the bootstrap does not wait for."""
 
     def introduced(self, hello: Hello) -> None:
         self._hellos[hello.node] = hello
@@ -35,29 +35,26 @@ class Bootstrap:
         self._lost = lost
 
     def suffices(self, others: AbstractSet[str]) -> bool:
-        """Do this node's vote and those of `others` make it the leader?"""
+        """Return whether this node's vote and those of `others` make it the leader."""
         voters = self._members.newest.voters().keys() - {self._members.node_id}
         if self._members.is_known:
             return 2 * (1 + len(others & voters)) > len(voters) + 1
         return others >= voters - self._lost
 
     def may_vote(self, addressed: str | None) -> bool:
-        """May this node vote when asked for the vote of that disk id? See `Members.may_vote`.
-
-        Nobody helps to found a cluster beside a node that is there and has data.
-        """
-        return self._members.may_vote(addressed) and (addressed is not None or not self.keepers())
+        """Return `Members.may_vote`, but help no bootstrap while a connected peer has data."""
+        return self._members.may_vote(addressed) and (addressed is not None or not self.with_data())
 
     def may_stand(self) -> bool:
         return self._members.is_voter and (self._members.is_known or self.may_vote(None))
 
-    def keepers(self) -> list[str]:
-        """The nodes that are there and would not found a cluster."""
-        there = filter(self._is_connected, self._hellos)
-        return [node for node in there if not self._hellos[node].is_empty]
+    def with_data(self) -> list[str]:
+        """Return the connected peers that would not bootstrap a cluster."""
+        connected = filter(self._is_connected, self._hellos)
+        return [node for node in connected if not self._hellos[node].is_empty]
 
     def awaited(self) -> dict[str, str]:
-        """The nodes for which this one waits while nobody leads, and what is wrong with each."""
+        """Return the voters that this node waits for to elect a leader, each with the reason."""
         me = self._members.node_id
         others = (each for each in self._members.newest.members if each.is_voter and each.id != me)
         reasons = {other.id: self._why_awaited(other) for other in others}

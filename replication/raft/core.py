@@ -42,17 +42,17 @@ from .upstream import CANDIDATE, COMMAND, MEMBERS
 logger = logging.getLogger(__name__)
 
 CAUGHT_UP_BYTES = 256 << 10
-"""A learner that lacks no more than this may become a voter."""
+"""Bytes of log that a node may lack and still be promoted to voter, or succeed the leader."""
 COMMIT_NOTICE_S = 0.001
-"""With nothing else to send, followers learn a new commit index this much later (CommitNotice)."""
+"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index for free."""
 
 
 class Proposal(Protocol):
-    """Who waits for an entry. One of the two is called, once."""
+    """The waiter for a proposed entry. Exactly one of its methods is called, once."""
 
     def applied(self, result: Any) -> None: ...
     def unknown(self) -> None:
-        """Leadership was lost: the entry may still be committed."""
+        """Report that leadership was lost: the entry may still be committed."""
 
 
 class RaftCore(Leading):
@@ -66,21 +66,13 @@ class RaftCore(Leading):
         machine: Machine,
     ) -> None:
         self._waiting: dict[int, Proposal] = {}
-        """Who waits for an entry, by its index."""
+        """Proposals that are not applied yet, by Raft index."""
         self._notice_at: float | None = None
         self._handing_over: HandOver | None = None
-        super().__init__(
-            members,
-            timing=timing,
-            journal=journal,
-            gate=gate,
-            machine=machine,
-        )
-
-    # ---- how far it is
+        super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
 
     def next_wake(self) -> float:
-        """When, by `clock.now`, the next tick is due at the latest."""
+        """Return the time, by `clock.now`, at which the next tick is due at the latest."""
         if self.is_leader:
             due = self._next_heartbeat
             return due if self._notice_at is None else min(due, self._notice_at)
@@ -91,11 +83,11 @@ class RaftCore(Leading):
 
     @property
     def is_handing_over(self) -> bool:
-        """It takes no proposals then, so that its successor can catch up."""
+        """True during a hand-over: no proposals are taken, so that the successor can catch up."""
         return self._handing_over is not None
 
     def propose(self, command: bytes, proposal: Proposal) -> int:
-        """Append `command` as the next entry and return its index, on a leader that goes on."""
+        """Append `command` as the next entry and return its Raft index. On the leader only."""
         assert self.is_leader
         assert not self.is_handing_over
         index = self._wal.last_index + 1
@@ -106,27 +98,25 @@ class RaftCore(Leading):
 
     @property
     def has_many_waiting(self) -> bool:
-        """Is more than one entry under way that was proposed here?"""
+        """True if more than one entry proposed here is under way."""
         return len(self._waiting) > 1
 
     def read_index(self, answer: Callable[[int | None], None]) -> None:
-        """Answer with an index; a read at or above it shows all that was acknowledged before. None:
-        not the leader.
-
-        Needs this term's no-op committed, or the commit index may lag behind the previous leader's
-        (Raft, section 8).
-        """
+        """Answer with a Raft index that covers all acknowledged writes; None if not the leader."""
         if not self.is_leader or self._noop_index is None:
             answer(None)
             return
+        # Until this term's no-op is committed, the commit index may lag behind the previous
+        # leader's (Raft, section 8).
         self._reads.add(max(self._commit, self._noop_index), self._sequence, answer)
         self._kick = True
 
     def hand_over(self, peer: str | None = None) -> bool:
-        """Stop taking proposals and pass leadership to `peer`, or to the most advanced follower,
-        once it has all; to a drained one only if there is no other.
+        """Stop taking proposals, and pass leadership on once the target has the whole log.
+
+        The target is `peer`, else the most advanced follower, a drained one last. False: no target.
         """
-        candidates = [node for node in self._seated & self._connected if peer in (None, node.id)]
+        candidates = [node for node in self._counted & self._connected if peer in (None, node.id)]
         if not self.is_leader or not candidates:
             return False
         target = max(
@@ -137,12 +127,10 @@ class RaftCore(Leading):
         return True
 
     def successor(self) -> str | None:
-        """The best follower to lead in this node's place at once: it lacks little, its disk has
-        room, and it is not drained.
-        """
+        """Return the best follower to lead at once: caught up, with disk room, not drained."""
         fit = [
             (self._progress[node].acked, node.id)
-            for node in self._seated & self._connected
+            for node in self._counted & self._connected
             if not self._progress[node].is_short
             and not self._is_drained(node)
             and self._is_caught_up(node.id)
@@ -156,12 +144,12 @@ class RaftCore(Leading):
     # ---- messages
 
     def receive(self, peer: str, message: Message) -> bool:
-        """Take one message from a peer that has introduced itself. False: no tick is due for it."""
+        """Handle a message from a peer that has introduced itself. False: no tick is due for it."""
         handler = self._HANDLERS.get(type(message))
         return handler is not None and handler(self, self._node(peer), message) is not False
 
     def connected(self, peer: str) -> None:
-        """A connection to `peer` is open: whatever was under way on an older one is lost."""
+        """Resume after the last acknowledged entry: messages on the old connection are lost."""
         super().connected(peer)
         node = self._node(peer)
         if self.is_leader and node in self._progress:
@@ -207,27 +195,31 @@ class RaftCore(Leading):
     # ---- members, on the leader
 
     def may_change_members(self) -> bool:
-        """Is there no change under way, and all that earlier leaders committed known?"""
+        """Return whether this leader has applied its no-op and the last change of members.
+
+        Without the no-op, an uncommitted change of an earlier leader could still win against ours.
+        """
         if not self.is_leader or self._noop_index is None or self._handing_over is not None:
             return False
         return bool(self._applied >= max(self.members.index, self._noop_index))
 
     def change_members(self, config: Config) -> None:
-        """Append `config`, which rules at once. MembershipConflict."""
+        """Append `config`, which takes effect at once. Raises MembershipConflict."""
         me = config.get(self.node_id)
         if not self.may_change_members():
             raise MembershipConflict("another change of members is not committed yet")
         if me is None or not me.is_voter or not is_one_step(self.members.newest, config):
             raise MembershipConflict("one voter at a time, and not the leader")
+        # Without a live majority nothing commits any more, not even the change back.
         if not self._has_majority(config):
             raise MembershipConflict("too few of the voters that would remain are alive")
         self._append_config(config)
 
     def _has_majority(self, config: Config) -> bool:
-        """Could the voters in `config` commit anything now?"""
+        """Return whether enough of the voters in `config` have answered lately to commit."""
         horizon = clock.now() - self.timing.check_quorum_s
         voters = config.voters()
-        alive = {node.id for node in self._seated if self._responded[node] > horizon}
+        alive = {node.id for node in self._counted if self._responded[node] > horizon}
         return 2 * (1 + len(alive & voters.keys())) > len(voters)
 
     def _append_config(self, config: Config) -> None:
@@ -245,7 +237,7 @@ class RaftCore(Leading):
             self._lead_members()
 
     def _lead_members(self) -> None:
-        """Have a Progress for everybody who gets entries, and for nobody else."""
+        """Keep a Progress for every other member, and for nobody else."""
         targets = self._others | self._learners
         for node in targets - set(self._progress):
             self._progress[node] = Progress()
@@ -265,9 +257,7 @@ class RaftCore(Leading):
         return missing <= CAUGHT_UP_BYTES
 
     def _change_by_itself(self) -> None:
-        """Propose what the leader changes by itself: a new disk under a known id, a learner that is
-        ready.
-        """
+        """Append the next automatic change: a new disk under a known id, or a promotion."""
         if self.may_change_members():
             step = next_step(self.members.newest, self._disk_ids, self._is_caught_up)
             if step is not None:
@@ -276,12 +266,12 @@ class RaftCore(Leading):
     # ---- leading
 
     def has_work(self) -> bool:
-        """Would a tick do something now, not only when its time has come?"""
+        """Return whether a tick would do something now, timers aside."""
         if super().has_work() or self._kick or self._handing_over is not None:
             return True
         if not self.is_leader:
             return False
-        return self._may_commit() or len(self._seated) < len(self._progress)
+        return self._may_commit() or len(self._counted) < len(self._progress)
 
     # ---- the tick
 
@@ -298,18 +288,17 @@ class RaftCore(Leading):
         self._replicate_new()
         if self._reads.waiting:
             self._reads.check(self._echoed, self._quorum)
-        if len(self._seated) < len(self._progress):
+        # Only a learner, or a voter with another disk than the log names, calls for a change.
+        if len(self._counted) < len(self._progress):
             self._change_by_itself()
         if self._handing_over is not None:
             self._hand_over_when_ready(self._handing_over)
 
     tick = _onTick
-    """Let time pass, and do what the messages since the last tick call for."""
+    """Run the timers that are due, and act on the messages since the last tick."""
 
     def _is_stock_tick_due(self) -> bool:
-        """Has stock code anything to do? It counts votes, commits and living nodes, applies, and
-        looks at its timers. Most turns of the loop have nothing of that.
-        """
+        """Return whether pysyncobj has timers, votes, commits or apply to do; seldom so."""
         if super().has_work():
             return True
         if self.is_leader:

@@ -1,12 +1,13 @@
-"""Who leads: pysyncobj's election skeleton, made safe and calm.
+"""Leader election: pysyncobj's skeleton, made safe and stable.
 
-Stock code runs the election timer, grants and counts votes, keeps term and vote, sends a leader
-without a majority back to follower. Added here, at the places where it asks or is told:
+Stock code (pysyncobj's own) runs the election timer, grants and counts votes, keeps term and vote,
+sends a leader without a majority back to follower. Added here, at the places where it asks or is
+told:
 
 - pre-vote: nobody raises the term without a majority that would vote for it (Ongaro's thesis, 9.6);
 - stickiness: no vote against a leader that was heard from lately;
 - a voter counts once, and only if it is a member with the disk that the log names (`members.py`);
-- a cluster is founded by all of its nodes, not by a majority (`bootstrap.py`);
+- a cluster is bootstrapped by all of its nodes, not by a majority (`bootstrap.py`);
 - a broken connection to the leader shortens the wait, since a killed process closes its sockets;
 - so does a majority that comes together without a leader, as after a power failure;
 - a drained node stands only when the others had time to elect one of theirs, and did not: it may be
@@ -34,17 +35,15 @@ from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteReques
 from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, Stock
 
 RANKS = 4
-"""The nodes' election timers end in turns, by the order of their ids: so many fit between the
-shortest timeout and the longest.
-"""
+"""Slots between the shortest and the longest election timeout; nodes take them in order of id."""
 RANK_JITTER = 0.8
-"""A timer ends at random within this share of its node's turn."""
+"""Share of its slot within which a node's timer ends at random."""
 HEAD_START_S = 0.01
 DRAINED_WAIT = 3
-"""A drained node gives the others so many of the longest timeouts."""
+"""Time that a drained node leaves the others to elect one of theirs, in longest timeouts."""
 
 _NOBODY = ""
-"""A disk id that no folder has: what to ask a voter for that has not been heard yet."""
+"""A disk id that no folder has; vote requests name it for a voter whose disk id is unknown."""
 
 
 class Fatal(BaseException):
@@ -59,7 +58,7 @@ class PreVote:
     round: int
     until: float
     granted: set[str]
-    """The others that would vote for this node."""
+    """Ids of the peers that would vote for this node."""
 
 
 class Elections(SyncObj):  # type: ignore[misc]
@@ -103,10 +102,10 @@ class Elections(SyncObj):  # type: ignore[misc]
         self.bootstrap = Bootstrap(members, self.is_connected)
         self.nodes: dict[str, Node] = {}
         self._learners: set[Node] = set()
-        self._seated: set[Node] = set()
+        self._counted: set[Node] = set()
         """The other voters that have the disk which the config names: only they vote and count."""
         self._disk_ids: dict[str, str] = {}
-        """Which disk the others have, as they said."""
+        """Disk id that each peer named in its `Hello`, by node id."""
         self._sequence = 0
         self._heard = float("-inf")
         self._voters: set[str] = set()
@@ -126,11 +125,11 @@ class Elections(SyncObj):  # type: ignore[misc]
             raise Fatal(f"applied up to {self._applied}, the log begins after {journal.base_index}")
 
     def retime(self) -> None:
-        """`timing` has changed."""
+        """Hand the changed `timing` to pysyncobj."""
         for name, period_s in _periods(self.timing).items():
             setattr(self.conf, name, period_s)
 
-    # ---- what is known of the others
+    # ---- state of this node and its peers
 
     def state_name(self) -> str:
         names = {FOLLOWER: "follower", CANDIDATE: "candidate", LEADER: "leader"}
@@ -143,11 +142,11 @@ class Elections(SyncObj):  # type: ignore[misc]
         return self._term
 
     def silence_s(self) -> float:
-        """Seconds since the leader was last heard; 0 on the leader."""
+        """Return the seconds since the leader was last heard; 0 on the leader."""
         return 0.0 if self.is_leader else clock.now() - self._heard
 
     def last_seen_s(self, peer: str) -> float | None:
-        """Seconds since `peer` answered this leader, or led this follower; None if unknown."""
+        """Return the seconds since `peer` answered this leader or led this follower, if known."""
         node = self._node(peer)
         if self.is_leader:
             return clock.now() - self._responded[node] if node in self._responded else None
@@ -157,7 +156,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return self._node(peer) in self._connected
 
     def connected_members(self) -> list[str]:
-        """The other members that can be asked now, the leader first."""
+        """Return the other members that are connected, the leader first."""
         others = [member.id for member in self.members.newest.members]
         others.sort(key=lambda node: node != self.leader_id())
         return [each for each in others if each != self.members.node_id and self.is_connected(each)]
@@ -171,24 +170,24 @@ class Elections(SyncObj):  # type: ignore[misc]
     # ---- members
 
     def _adopt(self) -> None:
-        """The newest config in the log has changed: it rules from now on."""
+        """Take voters and learners from the newest config in the log, committed or not."""
         others = [member for member in self.members.newest.members if member.id != self.node_id]
         self._others = {self._node(member.id) for member in others if member.is_voter}
         self._learners = {self._node(member.id) for member in others if not member.is_voter}
-        self._seat()
+        self._update_counted()
 
-    def _seat(self) -> None:
+    def _update_counted(self) -> None:
         voters, heard = self.members.newest.voters(), self._disk_ids
-        self._seated = {node for node in self._others if voters[node.id] == heard.get(node.id)}
+        self._counted = {node for node in self._others if voters[node.id] == heard.get(node.id)}
 
     def introduced(self, peer: str, disk_id: str) -> None:
-        """`peer` has opened a connection and said which disk it has."""
+        """Note the disk id that `peer` named when it opened a connection."""
         self._disk_ids[peer] = disk_id
-        self._seat()
+        self._update_counted()
         self._expect_leader()
 
     def _voter_asked(self, peer: str) -> str | None:
-        """The disk id that has the vote of `peer`, by this node's log."""
+        """Return the disk id that has the vote of `peer`, according to this node's log."""
         if not self.members.is_known:
             return None
         return self.members.newest.voters().get(peer) or _NOBODY
@@ -196,14 +195,12 @@ class Elections(SyncObj):  # type: ignore[misc]
     # ---- connections
 
     def connected(self, peer: str) -> None:
-        """A connection to `peer` is open."""
+        """Note that a connection to `peer` is open."""
         self.gate._onNodeConnected(self._node(peer))
         self._expect_leader()
 
     def disconnected(self, peer: str) -> None:
-        """The connection to `peer` broke. If it led, its process is most likely gone: do not wait
-        for the timer.
-        """
+        """Note a broken connection. If `peer` led, it is most likely dead: stand early."""
         node = self._node(peer)
         self.gate.forget(peer)
         self.gate._onNodeDisconnected(node)
@@ -212,11 +209,10 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._leader, self._heard = None, float("-inf")
 
     def _expect_leader(self) -> None:
-        """Stand for election soon if a majority is connected and nobody leads, as after a power
-        failure: a leader would have spoken as soon as it was connected. Called while connections
-        are made.
+        """Stand for election soon if a majority is connected and has no leader.
 
-        A new cluster begins only when all nodes are connected: its first config names their disks.
+        That is the case after a power failure: a leader would have spoken on connecting. A new
+        cluster waits until all nodes are connected, since its first config names their disks.
         """
         here = {node.id for node in self._others & self._connected} & self._disk_ids.keys()
         if self.bootstrap.suffices(here) and self._leader is None and self._state == FOLLOWER:
@@ -224,7 +220,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._deadline = min(self._deadline, clock.now() + self._head_start())
 
     def still_receiving(self, peer: str) -> bool:
-        """Take a part of a leader's message for a heartbeat. False: no tick is due."""
+        """Count part of a leader's long message as a heartbeat. Return False: no tick is due."""
         if self._state == FOLLOWER and self._leader == self._node(peer):
             self._deadline = max(self._deadline, clock.now() + self.timing.election_timeout_s_min)
         return False
@@ -235,20 +231,18 @@ class Elections(SyncObj):  # type: ignore[misc]
         return float(self._SyncObj__generateRaftTimeout())
 
     def _head_start(self) -> float:
-        """How long to wait for others when no timer has to show that the leader is gone."""
+        """Return the seconds to wait before standing when the leader is known to be gone."""
         return HEAD_START_S + (self._election_timeout() - self.timing.election_timeout_s_min) / 2
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
-        """Have the nodes' timers end one after the other, so that votes do not split. If the first
-        one cannot win, the turn of the next one comes.
-        """
+        """Return a timeout within this node's slot, so that votes seldom split."""
         shortest, longest = self.timing.election_timeout_s_min, self.timing.election_timeout_s_max
         dice = (super()._SyncObj__generateRaftTimeout() - shortest) / (longest - shortest)
         share = (self._rank() + RANK_JITTER * dice) / RANKS
         return float(shortest + (longest - shortest) * min(1.0, share))
 
     def _rank(self) -> int:
-        """How many voters have their turn before this node; the leader that is gone has none."""
+        """Return the number of voters whose slot comes first; the lost leader has none."""
         leader = self.leader_id()
         return sum(
             voter < self.node_id for voter in self.members.newest.voters() if voter != leader
@@ -258,7 +252,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return count > (len(self._others) + 1) / 2
 
     def _leader_is_fresh(self) -> bool:
-        """True while a vote for somebody else would only disturb a working leader."""
+        """Return whether a vote for another node would only disturb a working leader."""
         horizon = clock.now() - self.timing.election_timeout_s_min
         if self.is_leader:
             fresh = sum(self._responded[node] > horizon for node in self._others)
@@ -281,6 +275,8 @@ class Elections(SyncObj):  # type: ignore[misc]
         wanted = self._state == CANDIDATE and vote.term == self._term
         if wanted and node in self._others and node.id not in self._voters:
             self._voters.add(node.id)
+            # Stock code counts any vote, repeats too, up to a mere majority. It therefore gets the
+            # votes only once they suffice by our rules.
             if self.bootstrap.suffices(self._voters):
                 for _ in self._voters:
                     counted = {"type": "response_vote", "term": vote.term}
@@ -292,7 +288,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._SyncObj__onMessageReceived(node, {"type": "timeout_now", "term": message.term})
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
-        """Stock code asks this just before it starts an election: the place for the pre-vote."""
+        """Run the pre-vote; stock code calls this before an election, and starts it if True."""
         if not self.bootstrap.may_stand():
             return False
         if self._leaves_it_to_others():
@@ -317,7 +313,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return False
 
     def _leaves_it_to_others(self) -> bool:
-        """Is this node drained, and may another one still win?"""
+        """Return whether this node is drained and another one still has time to win."""
         if not self.members.is_drained or self.gate.transfer_term == self._term + 1:
             return False
         return clock.now() < self._deadline + DRAINED_WAIT * self.timing.election_timeout_s_max
@@ -343,7 +339,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             asked.granted.add(node.id)
 
     def _step_down(self, term: int) -> None:
-        """Somebody is in a later term."""
+        """Become a follower in the later `term`."""
         self._SyncObj__setCurrentTerm(term, None)
         self._SyncObj__setState(FOLLOWER)
         self._leader = None
@@ -357,16 +353,16 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._leadership_lost()
 
     def _leadership_lost(self) -> None:
-        """Answer all who wait for what only a leader can tell or do."""
+        """Fail all proposals and reads that wait for this node as the leader."""
         raise NotImplementedError
 
     # ---- stock paths that must not run
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
-        """There is no command queue: `propose` appends at once."""
+        """Do nothing: there is no command queue, `propose` appends at once."""
 
     def _SyncObj__tryLogCompaction(self) -> None:  # noqa: N802
-        """The checkpoint decides what the log may forget."""
+        """Do nothing: checkpoints decide what the log may drop."""
 
     def _SyncObj__loadDumpFile(self, clearJournal: bool) -> None:  # noqa: N802, N803
         raise Fatal("pysyncobj's snapshots must not be loaded")
@@ -381,7 +377,7 @@ class Elections(SyncObj):  # type: ignore[misc]
 
 
 def _periods(timing: Timing) -> dict[str, float]:
-    """Return them by the names that pysyncobj has for them."""
+    """Return Raft's periods under pysyncobj's names."""
     return {
         "appendEntriesPeriod": timing.append_period_s,
         "raftMinTimeout": timing.election_timeout_s_min,

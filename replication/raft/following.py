@@ -1,7 +1,4 @@
-"""A node that follows: takes the leader's entries, says what it has, applies what is committed.
-
-See `core.py` for the invariants.
-"""
+"""The follower's part: append the leader's entries, acknowledge, apply. Invariants: `core.py`."""
 
 from __future__ import annotations
 
@@ -23,28 +20,26 @@ from .upstream import COMMAND, FOLLOWER, MEMBERS
 logger = logging.getLogger(__name__)
 
 APPLY_BYTES = 4 << 20
-"""Applied in one turn of the event loop."""
+"""Bytes of entries applied in one turn of the event loop, at most."""
 
 
 class Machine(Protocol):
-    """What entries are applied to. `apply` is total and deterministic; if it raises, the node
-    stops.
-    """
+    """The state machine. `apply` is total and deterministic; if it raises, the node stops."""
 
     @property
     def applied_index(self) -> int: ...
     def ready(self) -> bool:
-        """False while too much of what was applied waits for the disk."""
+        """Return False while too many applied bytes wait for the disk."""
 
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
-        """Apply one committed entry, None for one of Raft's own, and return its result."""
+        """Apply one committed entry and return its result; `command` is None in Raft's own."""
 
     def settle(self, index: int, config: Config) -> None:
-        """The entry at `index`, which is applied next, names the cluster's members."""
+        """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
 
 
 class Following(Elections):
-    """What every node does, the leader too as far as it applies."""
+    """The part of a Raft node that follows and applies; a leader applies through it too."""
 
     def __init__(
         self,
@@ -57,27 +52,23 @@ class Following(Elections):
     ) -> None:
         self.machine = machine
         self.backlog = False
-        """Committed entries wait to be applied and nothing but another turn is needed."""
+        """True if committed entries wait for nothing but another turn to be applied."""
         self.synced = False
-        """Has applied everything that was committed before this node started."""
+        """True once everything that was committed before this node started is applied."""
         self.disk_is_short = False
-        """Told to the leader, which then takes no appends if that leaves no majority."""
+        """True below the disk's reserve. The leader takes no appends unless a majority has room."""
         self.disk_is_full = False
-        """No entries are accepted."""
+        """True while the disk is too full to accept entries."""
         self._agreed = (0, 0)
-        """A term, and how far its leader's log was found to be this node's."""
+        """A term, and the Raft index up to which this log is known to match that leader's."""
         self._patience_s = 0.0
-        """How long the leader may be silent before this node stands for election."""
+        """Time for which the leader may be silent before this node stands for election."""
         self._alive_at = float("-inf")
-        """When the leader may be told again that this node is alive."""
+        """Earliest time for the next `Alive`."""
         self.offered: tuple[str, SnapshotOffer] | None = None
-        """What the leader offered to this node; the engine takes it."""
+        """The leader's id and its snapshot offer, until the engine takes them."""
         super().__init__(
-            members,
-            timing=timing,
-            journal=journal,
-            gate=gate,
-            applied_index=machine.applied_index,
+            members, timing=timing, journal=journal, gate=gate, applied_index=machine.applied_index
         )
 
     def commit_index(self) -> int:
@@ -86,7 +77,7 @@ class Following(Elections):
     def applied_index(self) -> int:
         return self._applied
 
-    # ---- what the leader sends
+    # ---- messages from the leader
 
     def _on_append(self, node: Node, message: AppendEntries) -> None:
         if not self._follow(node, message):
@@ -97,11 +88,13 @@ class Following(Elections):
             self._reply(node, message, journal.last_index + 1, success=False)
             return
         if message.prev_index < journal.base_index:
+            # Entries up to the base index are committed, so they are known to match.
             entries = entries[journal.base_index - message.prev_index :]
         elif journal.term_at(message.prev_index) != message.prev_term:
             self._reply(node, message, self._agreed_index() + 1, success=False)
             return
         self._append_new(node, entries)
+        # Entries after `verified` may be left over from another leader: never commit them.
         self._commit = max(self._commit, min(message.commit_index, verified))
         self._leader_commit = self._commit
         self._agreed = (message.term, max(verified, self._agreed_index()))
@@ -109,25 +102,24 @@ class Following(Elections):
         self._reply(node, message, verified + 1, success=True)
 
     def _on_commit_notice(self, node: Node, notice: CommitNotice) -> bool:
-        """Commit up to an entry that is here as the leader has it; else the next heartbeat tells.
-        True if there is something to apply.
-        """
+        """Take the commit index if this log has that very entry; return whether it did."""
         if notice.term != self._term or node != self._leader:
             return False
         index, journal = notice.commit_index, self.journal
         is_here = journal.base_index <= index <= journal.last_index
+        # The same term at this index proves the whole prefix; else the next heartbeat tells.
         if index <= self._commit or not is_here or journal.term_at(index) != notice.commit_term:
             return False
         self._commit = self._leader_commit = index
         return True
 
     def _agreed_index(self) -> int:
-        """Up to here this node knows its log to be the leader's."""
+        """Return the Raft index up to which this log is known to match the leader's."""
         term, index = self._agreed
         return max(self._commit, index if term == self._term else 0)
 
     def _follow(self, node: Node, message: AppendEntries | SnapshotOffer) -> bool:
-        """Accept `node` as the leader of its term; False if the term is over."""
+        """Accept `node` as the leader of its term; return False if that term is over."""
         if message.term < self._term:
             # Our higher term makes it step down.
             self._reply(node, message, self._wal.last_index + 1, success=False)
@@ -148,7 +140,7 @@ class Following(Elections):
         return True
 
     def _append_new(self, node: Node, entries: list[Entry]) -> None:
-        """Append what is not in the log yet, truncating only where a term differs."""
+        """Append the entries that the log lacks, truncating only where a term differs."""
         journal = self.journal
         known = 0
         for entry in entries:
@@ -169,7 +161,7 @@ class Following(Elections):
         self._follow_members(first, new)
 
     def _follow_members(self, first: int, new: list[Entry]) -> None:
-        """The log was changed from entry `first` on."""
+        """Update the members after the log has changed from Raft index `first` on."""
         changed = self.members.truncate(first)
         for entry in new:
             if entry.payload[:1] == MEMBERS:
@@ -179,7 +171,7 @@ class Following(Elections):
             self._adopt()
 
     def _note_synced(self, message: AppendEntries, verified: int) -> None:
-        """A commit index of the leader's own term covers all that was ever committed before it."""
+        """Set `synced` at a commit index of the leader's term: it covers all earlier commits."""
         commit = message.commit_index
         if self.synced or commit > min(verified, self._applied) or commit < self.journal.base_index:
             return
@@ -202,11 +194,11 @@ class Following(Elections):
             self.gate.post(node.id, Alive(self._term))
 
     def _on_snapshot_offer(self, node: Node, offer: SnapshotOffer) -> None:
-        """The leader's log begins behind this one's end: fetch its state, unless it is known."""
+        """Keep the leader's offer for the engine to fetch, unless this log has all it covers."""
         if not self._follow(node, offer):
             return
         if offer.index <= self._commit:
-            # What is committed here is in the leader's log too.
+            # Entries that are committed here are in the leader's log too.
             self._reply(node, offer, self._commit + 1, success=True)
             return
         self.offered = (node.id, offer)
@@ -215,7 +207,7 @@ class Following(Elections):
     # ---- applying
 
     def has_work(self) -> bool:
-        """Is there something to apply now?"""
+        """Return whether a committed, durable entry waits to be applied."""
         return self._applied < min(self._commit, self._wal.durable_index)
 
     def _SyncObj__getEntries(  # noqa: N802
@@ -224,7 +216,7 @@ class Following(Elections):
         count: int | None = None,
         maxSizeBytes: int | None = None,  # noqa: N803
     ) -> list[tuple[bytes, int, int]]:
-        """Stock code counts commits with this and looks only at the term."""
+        """Return the entry's term alone: stock code needs no more to count commits."""
         return [(b"", fromIDx, self.journal.term_at(fromIDx))]
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
@@ -251,7 +243,7 @@ class Following(Elections):
         self._was_applied(entry.index, result)
 
     def _was_applied(self, index: int, result: Any) -> None:
-        """Tell who waits for it."""
+        """Hand the result of an entry to its proposal, if one waits."""
         raise NotImplementedError
 
     _HANDLERS = Elections._HANDLERS | {

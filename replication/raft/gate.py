@@ -1,4 +1,4 @@
-"""Holds promises back until they are on disk.
+"""The gate: holds back a message that promises durability until the log is fsynced.
 
 An acknowledgement, a vote and a request for votes all state something about this node's durable
 log. They leave, in order for each peer, once everything written before them has been fsynced.
@@ -21,7 +21,7 @@ PROMISES = (AppendReply, Vote, VoteRequest)
 
 
 class Durability(Protocol):
-    """How far the log is written, and how far of that it is durable."""
+    """The log's progress: the number of its newest write, and of its newest durable one."""
 
     @property
     def position(self) -> int: ...
@@ -38,12 +38,12 @@ class Gate(Transport):  # type: ignore[misc]
         self._emit = emit
         self._held: defaultdict[str, deque[tuple[int, Message]]] = defaultdict(deque)
         self.voter_of: Callable[[str], str | None] = lambda peer: None
-        """The disk id whose vote a candidate asks for."""
+        """Returns, for a peer, the disk id whose vote a candidate asks for."""
         self.transfer_term: int | None = None
         """The term of an election the leader asked for; its vote requests say so."""
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Called by stock code only; its two kinds of messages become ours."""
+        """Translate and post a vote or a vote request, the only messages of stock code."""
         kind, term = message["type"], message["term"]
         if kind == "request_vote":
             transfer = term == self.transfer_term
@@ -62,9 +62,10 @@ class Gate(Transport):  # type: ignore[misc]
         return True
 
     def post(self, peer: str, message: Message) -> bool:
-        """Send `message` as soon as what it promises is durable; False if that is not now."""
+        """Send `message` once its promise is durable; return False if it has to wait."""
         if isinstance(message, PROMISES):
             position, held = self._log.position, self._held[peer]
+            # `held`: a promise must not overtake an earlier one to the same peer.
             if held or position > self._log.durable_position:
                 held.append((position, message))
                 return False
@@ -72,12 +73,12 @@ class Gate(Transport):  # type: ignore[misc]
         return True
 
     def release(self) -> None:
-        """After an fsync: send what waited for it."""
+        """Send the messages whose promises an fsync has made durable."""
         durable = self._log.durable_position
         for peer, held in self._held.items():
             while held and held[0][0] <= durable:
                 self._emit(peer, held.popleft()[1])
 
     def forget(self, peer: str) -> None:
-        """Drop what waits for the disk, to be sent on a connection that broke."""
+        """Drop the messages held for `peer`, whose connection broke."""
         self._held[peer].clear()

@@ -1,8 +1,8 @@
 """The write-ahead log in the shape pysyncobj expects of a journal.
 
 Stock code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
-named methods. Nothing here touches the disk: what is no longer in memory is *wanted*, the engine
-loads it on another thread and hands it in.
+named methods. Nothing here touches the disk: entries that are not in memory (*cold* ones) go into
+`wanted`, and the engine loads them on a worker thread and hands them to `supply`.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ class RaftJournal(Journal):  # type: ignore[misc]
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
         self.wanted: set[int] = set()
-        """First indexes of cold reads that wait to be loaded."""
+        """First Raft index of each cold read that waits to be loaded."""
         self.generation = 0
-        """Rises with every truncation: what was loaded before may be wrong now."""
+        """Number of truncations: entries whose load began before one may be outdated."""
         self._loaded: dict[int, list[Entry]] = {}
 
     @property
@@ -34,12 +34,12 @@ class RaftJournal(Journal):  # type: ignore[misc]
 
     @property
     def base_index(self) -> int:
-        """Index just before the first entry kept."""
+        """Raft index just before the first entry kept."""
         return self.wal.first_index - 1
 
     @property
     def position(self) -> int:
-        """Number of the newest thing written; what promises it waits for `durable_position`."""
+        """Number of the newest write; a promise about it waits for `durable_position`."""
         return self.wal.lsn
 
     @property
@@ -53,7 +53,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         return self.wal.bytes_between(low, high)
 
     def read(self, start: int, bytes_max: int, end: int | None = None) -> list[Entry] | None:
-        """Entries from `start` (below `end`), at least one; None while they are being loaded."""
+        """Return one or more entries of `[start, end)`; None while they are being loaded."""
         entries = self.wal.read(start, bytes_max, end)
         if entries is not None:
             return entries
@@ -68,7 +68,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         return loaded
 
     def supply(self, start: int, entries: list[Entry], generation: int) -> None:
-        """Hand in what `wal.load(start)` read; ignored if the log was truncated meanwhile."""
+        """Keep the entries that `wal.load(start)` read, unless the log was truncated meanwhile."""
         if generation != self.generation or not entries:
             return
         while len(self._loaded) >= LOADED_CHUNKS_MAX:
@@ -85,7 +85,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         self._loaded.clear()
         self.wal.truncate(from_index)
 
-    # What stock code calls, under pysyncobj's names.
+    # Called by stock code, under pysyncobj's names.
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self.wal.append(idx, term, command)
@@ -100,13 +100,13 @@ class RaftJournal(Journal):  # type: ignore[misc]
         return self.wal.vote
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Not kept: after a restart the leader says what is committed."""
+        """Keep nothing: after a restart the leader tells the commit index."""
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
         return self.base_index
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
-        """Nothing is written in the background."""
+        """Do nothing: there are no background writes."""
 
     def __getitem__(self, item: int) -> tuple[bytes, int, int]:
         if item == -1:
@@ -117,7 +117,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         return self.last_index - self.base_index
 
     def _destroy(self) -> None:
-        """The write-ahead log is closed by whoever opened it."""
+        """Do nothing: the write-ahead log's owner closes it."""
 
     def clear(self) -> None:
         raise AssertionError("stock code that rewrites the journal must not run")

@@ -1,7 +1,4 @@
-"""A node that leads: sends its log to the others, and counts what they have.
-
-See `core.py` for the invariants.
-"""
+"""The leader's part: send the log to followers, count their answers. Invariants: `core.py`."""
 
 from __future__ import annotations
 
@@ -30,13 +27,13 @@ from .read_index import ReadGate
 logger = logging.getLogger(__name__)
 
 BATCH_BYTES = 1 << 20
-"""An AppendEntries is closed once it holds this much (a larger entry travels alone)."""
+"""Size at which an AppendEntries is closed; a larger entry travels alone."""
 WINDOW_BYTES = 8 << 20
-"""Sent but not acknowledged, per follower."""
+"""Bytes sent to one follower and not acknowledged yet, at most."""
 
 
 class Leading(Following):
-    """What a leader does for its followers."""
+    """The part of a Raft node that replicates its log to the followers."""
 
     def __init__(
         self,
@@ -48,12 +45,12 @@ class Leading(Following):
         machine: Machine,
     ) -> None:
         self.snapshot: SnapshotMark | None = None
-        """What there is for followers behind the log. Set by `SnapshotExchange`."""
+        """The snapshot for followers that the log cannot serve; set by `SnapshotExchange`."""
         self.needs_snapshot = False
-        """Some follower is behind the log."""
+        """True if a follower needs entries from before the log's start."""
         self._progress: dict[Node, Progress] = {}
         self._kick = False
-        """There is something to send."""
+        """True if the next tick has something to send."""
         self._packed: tuple[int, int, int, list[Entry]] | None = None
         self._reads = ReadGate()
         super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
@@ -68,12 +65,12 @@ class Leading(Following):
         return self._sequence
 
     def all_answered(self, sequence: int) -> bool:
-        """Has every member answered a message behind that one?"""
+        """Return whether every other member has answered a message newer than `sequence`."""
         return all(progress.sequence > sequence for progress in self._progress.values())
 
     @property
     def has_followers(self) -> bool:
-        """Is this the leader of others?"""
+        """True on a leader that has other members."""
         return bool(self._progress)
 
     def _on_append_reply(self, node: Node, reply: AppendReply) -> bool:
@@ -89,7 +86,7 @@ class Leading(Following):
         progress.is_short = reply.is_short
         if reply.success:
             progress.acked = max(progress.acked, reply.next_index - 1)
-            # What was sent to a full disk was not taken.
+            # A follower with a full disk drops entries: send them again.
             again = was_full or progress.is_full
             self._next[node] = max(0 if again else self._next[node], progress.acked + 1)
             self._count(node, progress)
@@ -106,24 +103,24 @@ class Leading(Following):
         return False
 
     def _may_commit(self) -> bool:
-        """Does any follower, or this node alone, have more than what is committed?"""
+        """Return whether a follower, or a sole voter's own disk, is ahead of the commit index."""
         if not self._others:
             return self._commit < self._wal.durable_index
         return self._commit < max(self._match.values(), default=0)
 
     def majority_has_room(self) -> bool:
-        """Could a majority store an append without touching the reserve of its disks?"""
+        """Return whether a majority could store an append without touching its disk reserve."""
         others = sum(not self._progress[node].is_short for node in self._others)
         return self._quorum(others + (not self.disk_is_short))
 
     def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
-        """Send again from where the follower's log ends, or differs: once for all messages under
-        way, and never below what it acknowledged, unless it has lost that.
+        """Send again from where the follower's log ends or differs, once for all messages under
+        way. Go below its acknowledged entries only if it has lost them.
         """
         progress.rewound_at = self._sequence
         has = reply.next_index - 1
         if has < progress.acked and reply.sequence == progress.sequence:
-            # Its disk garbled the end of its log, and it could not tell that from a torn write.
+            # The end of its log rotted, and its recovery took that for a torn write.
             logger.error(
                 "a follower lost acknowledged entries",
                 extra={"peer": node.id, "acked": progress.acked, "has": has},
@@ -134,28 +131,27 @@ class Leading(Following):
         self._next[node] = max(progress.acked + 1, min(reply.next_index, self._next[node]))
 
     def on_durable(self) -> None:
-        """The journal finished an fsync: what followers acknowledged before it now counts."""
+        """Count again after an fsync: acknowledgements of entries that it covers count from now."""
         for node, progress in self._progress.items():
             self._count(node, progress)
 
     def _count(self, node: Node, progress: Progress) -> None:
-        counts = node in self._seated
+        counts = node in self._counted
+        # The cap keeps an entry from committing before it is durable on the leader too.
         self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
 
     def entries_loaded(self) -> None:
-        """Cold entries some follower or apply waits for are in memory."""
+        """Have the next tick send the cold entries that were loaded."""
         self._kick = True
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """Called by stock code once a period: a heartbeat, with entries if there are any."""
+        """Send every follower a heartbeat, with entries if any. Stock code calls it each period."""
         self._next_heartbeat = clock.now() + self.timing.append_period_s
         for node in self._progress:
             self._replicate(node, heartbeat=True)
 
     def _replicate(self, node: Node, *, heartbeat: bool) -> None:
-        """Send what the follower's window allows; an empty message if `heartbeat` and there is
-        nothing.
-        """
+        """Send as much as the follower's window allows; with `heartbeat`, at least one message."""
         progress, journal = self._progress[node], self.journal
         while node in self._connected and (heartbeat or self._next[node] <= self._wal.last_index):
             start = self._next[node]
@@ -178,7 +174,7 @@ class Leading(Following):
             heartbeat = False
 
     def _offer_snapshot(self, node: Node, *, heartbeat: bool) -> None:
-        """Say once per heartbeat what there is; the follower fetches it by itself."""
+        """Offer the snapshot with each heartbeat; the follower fetches it by itself."""
         self.needs_snapshot = True
         if heartbeat and self.snapshot is not None:
             self._sequence += 1
@@ -213,6 +209,6 @@ class Leading(Following):
 
     def _echoed(self, sequence: int) -> int:
         """Count the nodes, this one included, that answered a message after `sequence`."""
-        return 1 + sum(self._progress[node].sequence > sequence for node in self._seated)
+        return 1 + sum(self._progress[node].sequence > sequence for node in self._counted)
 
     _HANDLERS = Following._HANDLERS | {AppendReply: _on_append_reply, Alive: _on_alive}

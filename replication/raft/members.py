@@ -1,13 +1,12 @@
-"""Who is in the cluster, as the log says it.
+"""Cluster membership, as the log records it.
 
-A config entry carries the whole list. The newest one in the log rules, committed or not; one that
-is truncated rules no more. Before the first, the settings do (`--cluster`).
+A config entry carries the whole list. The newest one in the log is in force, committed or not,
+until it is truncated. Before the first, the settings are (`--cluster`).
 
-A voter is a node with its disk: an id *and* a disk id, which a data folder draws when it is
-made. A node that comes back under its old id with an empty disk is another voter. It replaces the
-old one by two changes, as any other node would; the first one takes the old one out of the count. A
-voter whose disk id nobody has heard yet belongs to the number of which a majority is needed,
-but cannot vote.
+A voter is a node with its disk: an id *and* a disk id, which a data folder draws when it is made. A
+node that comes back under its old id with an empty disk is another voter. It replaces the old one
+by two changes, as any other node would; the first one takes the old one out of the count. A voter
+whose disk id is not known yet counts in the size of a majority, but cannot vote.
 """
 
 from __future__ import annotations
@@ -23,23 +22,23 @@ from ..levels import FIRST_LEVEL
 
 LEARNER, VOTER = "learner", "voter"
 FORMER_MAX = 1000
-"""So many removed nodes are remembered."""
+"""Number of removed nodes that a config remembers, at most."""
 _NAMING_FIELDS = 6
-"""Of a member, those that the first builds knew."""
+"""Leading fields of a member that go into a cluster's id: every build has these."""
 
 
 class Member(msgspec.Struct, frozen=True, array_like=True):
     id: str
     host: str
     port: Port
-    """Where it listens for the others."""
+    """Port on which the node listens for its peers."""
     is_voter: bool = True
     disk_id: str | None = msgspec.field(default=None, name="incarnation")  # as dumps name it
-    """Of the data folder that counts; None until the leader has heard from it."""
+    """Id of the data folder that counts; None until the leader has heard from the node."""
     becomes_voter: bool = False
-    """A learner that the leader promotes once it has caught up."""
+    """True for a learner that the leader promotes once it has caught up."""
     is_drained: bool = False
-    """Leads only if nobody else can. Known from feature level 3 on."""
+    """True if the node leads only when no other can. From feature level 3 on."""
 
     @property
     def address(self) -> tuple[str, int]:
@@ -55,7 +54,7 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
 
     members: tuple[Member, ...]
     former: tuple[str, ...] = ()
-    """Ids of removed nodes, the last one last. They may still have their keys."""
+    """Ids of removed nodes, oldest first. They may still have their TLS keys."""
 
     @classmethod
     def of(cls, members: Iterable[Member]) -> Config:
@@ -65,18 +64,18 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
         return next((member for member in self.members if member.id == node), None)
 
     def put(self, member: Member) -> Config:
-        """With `member` in the place of the one with its id, or added."""
+        """Return this config with `member` added, or replacing the one with its id."""
         others = (each for each in self.members if each.id != member.id)
         former = tuple(node for node in self.former if node != member.id)
         return Config(Config.of([*others, member]).members, former)
 
     def without(self, node: str) -> Config:
-        """Without that member, which is a former one then."""
+        """Return this config with `node` moved to the former members."""
         others = tuple(member for member in self.members if member.id != node)
         return Config(others, (*self.former, node)[-FORMER_MAX:])
 
     def voters(self) -> dict[str, str | None]:
-        """Disk ids by id."""
+        """Return the voters' disk ids by node id."""
         return {member.id: member.disk_id for member in self.members if member.is_voter}
 
 
@@ -85,7 +84,7 @@ def encode_config(config: Config) -> bytes:
 
 
 def decode_config(payload: bytes | memoryview) -> Config:
-    """Raises BadEntry."""
+    """Decode the payload of a config entry. Raises BadEntry."""
     try:
         return msgspec.msgpack.decode(payload, type=Config)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -93,10 +92,9 @@ def decode_config(payload: bytes | memoryview) -> Config:
 
 
 def is_one_step(old: Config, new: Config) -> bool:
-    """Do every two majorities of the old and the new voters meet?
+    """Return whether every majority of the old voters overlaps every majority of the new.
 
-    They do if one voter comes or goes, or if one that was never heard gets its disk id
-    (Ongaro's thesis, section 4.1).
+    They do if one voter comes or goes, or gets its first disk id (Ongaro's thesis, section 4.1).
     """
     before, after = old.voters(), new.voters()
     changed = {node for node in before | after if before.get(node, "") != after.get(node, "")}
@@ -107,7 +105,7 @@ def is_one_step(old: Config, new: Config) -> bool:
 
 
 def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool) -> Config:
-    """`config` on the way to having `node` with that address and role; MembershipConflict."""
+    """Return the next config toward `node` with this address and role; MembershipConflict."""
     for member in config.members:
         if member.address == address and member.id != node:
             raise MembershipConflict(f"{member.id} has this address", node=member.id)
@@ -119,6 +117,7 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
         known,
         host=host,
         port=port,
+        # A new voter starts as a learner: while it lags, it would hold up commits.
         is_voter=known.is_voter and as_voter,
         becomes_voter=as_voter and not known.is_voter,
     )
@@ -126,7 +125,7 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
 
 
 def removed(config: Config, node: str) -> Config:
-    """`config` without `node`; MembershipConflict if nobody could lead then."""
+    """Return `config` without `node`. Raises MembershipConflict for the only voter."""
     if list(config.voters()) == [node]:
         raise MembershipConflict(f"{node} is the only voter", node=node)
     return config.without(node)
@@ -135,9 +134,9 @@ def removed(config: Config, node: str) -> Config:
 def bootstrapped_anew(
     config: Config, addresses: Mapping[str, tuple[str, int]], survivor: str, disk_id: str
 ) -> Config:
-    """The members at `addresses`, of a cluster that `survivor` begins anew with the data it has.
+    """Return the members, at `addresses`, of a new cluster bootstrapped from `survivor`'s data.
 
-    It alone votes at first. Who was a learner, or drained, still is.
+    The survivor alone votes at first. Learners stay learners, and drained nodes drained.
     """
     members = config
     for member in config.members:
@@ -158,9 +157,7 @@ def bootstrapped_anew(
 
 
 def drained(config: Config, node: str, *, is_drained: bool) -> Config:
-    """`config` with `node` drained, or not any more; MembershipConflict if only drained ones could
-    lead then.
-    """
+    """Return `config` with `node` drained or not; MembershipConflict if all voters would be."""
     member = config.get(node)
     if member is None:
         return config
@@ -171,43 +168,41 @@ def drained(config: Config, node: str, *, is_drained: bool) -> Config:
 
 
 def name_cluster(initial_members: Config) -> str:
-    """The id of the cluster that these nodes found with these disks: the same, whoever leads it
-    first, and whichever build that runs.
-    """
+    """Return the id of the cluster that these disks bootstrap, whatever its leader or build."""
     rows = [msgspec.structs.astuple(member)[:_NAMING_FIELDS] for member in initial_members.members]
     return xxhash.xxh3_128_hexdigest(msgspec.msgpack.encode([rows]))
 
 
 class Members:
-    """The configs in the log that may still matter, oldest first, seen by one node."""
+    """One node's view of the members: the configs in its log that may matter, oldest first."""
 
     def __init__(
         self, node_id: str, disk_id: str, initial_members: Config, *, joins: bool = False
     ) -> None:
-        """`initial_members`: whom the settings name. `joins`: this node is not one of them."""
+        """Begin with the members in the settings; with `joins`, this node waits to be added."""
         self.node_id = node_id
         self.disk_id = disk_id
         self._initial_members = initial_members
         self._joins = joins
         self._history: list[tuple[int, Config]] = []
         self.cluster_id: str | None = None
-        """Of the cluster that this node's data is of, once that is known."""
+        """Id of the cluster that this node's data belongs to, once that is known."""
         self.bootstrap_index = 0
-        """Index of the first config in the log. All initial members had an empty disk when they
-        voted for the leader that wrote it, so no other leader can have written another one.
+        """Raft index of the first config in the log. All initial members had an empty disk when
+        they voted for the leader that wrote it, so no other leader can have written another one.
         """
         self.feature_level = FIRST_LEVEL
-        """As of the applied index: who does not know it cannot take part."""
+        """The cluster's level as of the applied index; a build without it cannot take part."""
         self.changes = 0
-        """Rises with every change of who is, or may turn out to be, a member."""
+        """Counter that rises with every change of the actual or possible members."""
         self._told: dict[str, tuple[int, tuple[str, ...]]] = {}
-        """Index and members of the newest lists that others have, by who said so."""
+        """Raft index and member ids of each peer's newest config, by peer."""
         self.is_leaderless = False
-        """Has this node heard no leader for long?"""
+        """True if this node has heard no leader for long."""
 
     @property
     def is_known(self) -> bool:
-        """Does the log, or the checkpoint, say who is a member?"""
+        """True if the log or the checkpoint names the members."""
         return bool(self._history)
 
     @property
@@ -216,17 +211,17 @@ class Members:
 
     @property
     def index(self) -> int:
-        """The newest config's; 0 if the settings rule."""
+        """Raft index of the newest config; 0 while the settings are in force."""
         return self._history[-1][0] if self._history else 0
 
     @property
     def is_listed(self) -> bool:
-        """Is this node a member, as far as it knows?"""
+        """True if this node is a member, as far as it knows."""
         return (self.is_known or not self._joins) and self.newest.get(self.node_id) is not None
 
     @property
     def is_voter(self) -> bool:
-        """May this node campaign?"""
+        """True if this node, with this disk, is a voter and so may campaign."""
         me = self.newest.get(self.node_id)
         if me is None or not me.is_voter:
             return False
@@ -234,25 +229,25 @@ class Members:
 
     @property
     def is_drained(self) -> bool:
-        """Is leading left to others?"""
+        """True if this node leaves leading to the others."""
         me = self.newest.get(self.node_id)
         return me is not None and me.is_drained
 
     def may_vote(self, addressed: str | None) -> bool:
-        """May this node vote when asked for the vote of that disk id?
+        """Return whether this node may answer a vote request for the disk id `addressed`.
 
-        The candidate's log decides, not this node's, which may be behind. None: that log names no
-        members, because the cluster begins. A node whose log names some does not vote then.
+        The candidate's log decides: this node may have been promoted without knowing. None asks for
+        a bootstrap vote, which a node whose log names members never gives.
         """
         return self.may_bootstrap if addressed is None else addressed == self.disk_id
 
     @property
     def may_bootstrap(self) -> bool:
-        """Is this node's disk empty, and is it one of those that are to found a cluster?"""
+        """True if this node has an empty disk and is one of the initial members."""
         return not self.is_known and not self._joins and self.cluster_id is None
 
     def bootstrap_config(self, heard: Mapping[str, str]) -> Config:
-        """The first config: the settings', with the disk ids heard by now."""
+        """Return the first config: the initial members, with the disk ids heard so far."""
         heard = {**heard, self.node_id: self.disk_id}
         return Config.of(
             msgspec.structs.replace(member, disk_id=heard.get(member.id))
@@ -260,7 +255,7 @@ class Members:
         )
 
     def initial_members_differ(self) -> bool:
-        """Do the settings name others, or other addresses, than the log?"""
+        """Return whether the settings name other members or addresses than the log."""
 
         def addresses(config: Config) -> dict[str, tuple[str, int]]:
             return {member.id: member.address for member in config.members}
@@ -268,15 +263,15 @@ class Members:
         return self.is_known and addresses(self._initial_members) != addresses(self.newest)
 
     def initial_address(self, node: str) -> tuple[str, int] | None:
-        """Where the settings say that node is."""
+        """Return the address that the settings give for `node`."""
         member = self._initial_members.get(node)
         return member.address if member is not None else None
 
-    def may_be(self, node: str) -> bool:
-        """Is it a member by the newest list here, or by one of which a member has told?
+    def may_be_member(self, node: str) -> bool:
+        """Return whether `node` is a member by the newest config here, or by a peer's.
 
-        The newest one here may be outdated, or never be committed, so every other counts that is
-        not older than the one that was applied.
+        The newest one here may be outdated, or never be committed, so every reported config counts
+        that is not older than the applied one.
         """
         applied = self._history[0][0] if self._history else 1
         return self.newest.get(node) is not None or any(
@@ -284,7 +279,7 @@ class Members:
         )
 
     def hear(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
-        """`peer`, which was let in, says that these are the members, by the list at `index`."""
+        """Note the member `ids` that an admitted `peer` has in its config at Raft index `index`."""
         self._told[peer] = index, ids
 
     def add(self, index: int, config: Config) -> None:
@@ -293,7 +288,7 @@ class Members:
         self.changes += 1
 
     def truncate(self, from_index: int) -> bool:
-        """Entries from there on are gone; True if another config rules now."""
+        """Drop the configs from that Raft index on; return whether there were any."""
         before = len(self._history)
         self._history = [each for each in self._history if each[0] < from_index]
         has_changed = len(self._history) < before
@@ -301,20 +296,21 @@ class Members:
         return has_changed
 
     def settle(self, index: int) -> None:
-        """The config at `index` was applied: nothing before it can rule again."""
+        """Drop the configs before the applied one at `index`: no truncation can bring them back."""
         before = len(self._history)
         self._history = [each for each in self._history if each[0] >= index]
         self.changes += len(self._history) < before
-        self._told.clear()  # who said so may be none any more; the others say it again
+        self._told.clear()  # a reporter may have been removed; the others report again
 
 
 def next_step(
     config: Config, heard: Mapping[str, str], is_caught_up: Callable[[str], bool]
 ) -> Config | None:
-    """What the leader changes by itself: disk ids it did not know, learners that are ready."""
+    """Return the leader's next automatic change: a new disk id, or a learner's promotion."""
     for member in config.members:
         disk_id = heard.get(member.id, member.disk_id)
         if disk_id != member.disk_id:
+            # A voter with a new disk has lost what it acknowledged: it starts as a learner.
             is_new = member.is_voter and member.disk_id is not None
             return config.put(
                 msgspec.structs.replace(

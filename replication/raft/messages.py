@@ -1,4 +1,4 @@
-"""What nodes say to each other, and the frame that carries it.
+"""The messages between nodes, and the frame that carries them.
 
 A frame is little-endian:
 
@@ -35,41 +35,41 @@ class BadFrame(Exception):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
-    """First frame of every connection: who dials, and where its HTTP server is."""
+    """First frame of every connection: the dialling node, and the address of its HTTP server."""
 
     protocol: int
     node: str
     cluster_id: str | None
     http_url: str | None
     disk_id: str
-    """Of the sender's data folder."""
+    """Id of the sender's data folder."""
     raft: tuple[str, Port]
-    """Where to dial back."""
+    """Address at which to dial the sender back."""
     members_index: Number
-    """Index of the newest list of members in its log."""
+    """Raft index of the newest list of members in the sender's log."""
     target: str
-    """Whom the sender means to speak with; addresses may be out of date."""
+    """Id of the node that the sender means to reach; addresses may be out of date."""
     level: Number = FIRST_LEVEL
     """The newest feature level that the sender knows."""
     version: str | None = None
-    """Of the sender's build."""
+    """Version of the sender's build."""
     may_bootstrap: bool = True
-    """Its disk is empty, and it would found a cluster. Builds that do not say so have the same rule
-    for their votes.
+    """True if the sender's disk is empty and it would bootstrap. Builds that do not send this field
+    apply the same rule to their votes.
     """
 
     @property
     def is_empty(self) -> bool:
-        """Is there nothing that a new cluster could do harm to?"""
+        """True if the sender has no data that a new cluster could harm."""
         return self.may_bootstrap and self.cluster_id is None and not self.members_index
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """The only frame that goes back: the one who was dialled does not speak with the dialler."""
+    """The only frame that goes back on a connection: the dialled node turns the dialler away."""
 
     reason: str
     is_stranger: bool
-    """The dialler is not a member, or not any more."""
+    """True if the dialler is not a member, or not any more."""
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -81,27 +81,27 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
     prev_index: Number
     prev_term: Number
     entries: list[Entry]
-    """On the way out a `msgspec.Raw`, see `pack_entries`; on arrival the list."""
+    """The entries; on the way out a `msgspec.Raw`, see `pack_entries`."""
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """`next_index`: on success the entry after the last one verified, else where to go on."""
+    """A follower's answer. `next_index` follows the last verified entry, or says where to retry."""
 
     term: Number
     sequence: Number
     next_index: Number
     success: bool
     is_short: bool = False
-    """The follower's disk has little room left …"""
+    """True if the follower's disk is below its reserve."""
     is_full: bool = False
-    """… or none: it takes no entries."""
+    """True if the follower's disk is so full that it takes no entries."""
 
 
 class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """What the leader has committed, when it has nothing else to send. Nobody answers it.
+    """The commit index, when the leader has nothing else to send. Unanswered, to save messages.
 
-    `commit_term` is the term of entry `commit_index`: who has that entry with that term has all
-    before it, too (Raft's log matching property).
+    `commit_term` is the term of entry `commit_index`: a follower that has that entry with that term
+    has all before it, too (Raft's log matching property).
     """
 
     term: Number
@@ -110,25 +110,26 @@ class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """Says that a follower is alive, while its AppendReply waits for its disk. Promises nothing."""
+    """A follower's sign of life while its AppendReply waits for the disk. It promises nothing."""
 
     term: Number
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """What the sender says of itself. Told to those at feature level 2, all the time; their build
-    knows nothing behind the wall clock.
+    """A node's periodic report to peers of feature level 2 or more.
+
+    A build of level 2 reads `wall_ms` alone.
     """
 
     wall_ms: Number
-    """What its wall clock shows, ms since the epoch."""
+    """The sender's wall clock, ms since the epoch."""
     health: Health | None = None
     sent_us: Number = 0
-    """By the sender's monotonic clock …"""
+    """The sender's monotonic clock when it sent this."""
     echo: tuple[Number, Number] | None = None
-    """… and this of the newest report from the receiver, with how long ago that came, us."""
+    """`sent_us` of the receiver's newest report, and the microseconds since it arrived."""
     members: tuple[Number, tuple[str, ...]] | None = None
-    """Index of the newest list of members in the sender's log, and their ids."""
+    """Raft index of the newest list of members in the sender's log, and their ids."""
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -136,7 +137,7 @@ class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
     last_index: Number
     last_term: Number
     transfer: bool
-    """The leader itself asked for this election: a fresh leader is no reason to refuse."""
+    """True if the leader asked for this election: a fresh leader is then no reason to refuse."""
     voter: str | None
     """The disk id whose vote is asked for; None if the candidate's log names no members."""
 
@@ -146,14 +147,14 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """Would you vote for me? Asked before the term is raised (Ongaro's thesis, section 9.6)."""
+    """A request for a vote that binds nobody, before the term is raised (Ongaro's thesis, 9.6)."""
 
     term: Number
     round: Number
     last_index: Number
     last_term: Number
     voter: str | None
-    """As in VoteRequest."""
+    """The disk id whose vote is asked for, as in `VoteRequest`."""
 
 
 class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
@@ -163,13 +164,13 @@ class PreVoteReply(msgspec.Struct, frozen=True, array_like=True, tag=6):
 
 
 class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=7):
-    """The leader hands leadership over (thesis, section 3.10)."""
+    """The leader's order to its successor to start an election at once (thesis, section 3.10)."""
 
     term: Number
 
 
 class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """A follower asks the leader for an index that covers everything acknowledged so far."""
+    """A follower's request for a Raft index that covers everything acknowledged so far."""
 
     request: Number
 
@@ -177,11 +178,11 @@ class ReadIndexRequest(msgspec.Struct, frozen=True, array_like=True, tag=8):
 class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):
     request: Number
     index: Number | None
-    """None: the node asked does not lead, or lost its leadership meanwhile."""
+    """The Raft index; None if the node does not lead, or lost its leadership meanwhile."""
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Sent instead of AppendEntries to a follower whose next entry the log does not hold any more.
+    """The stand-in for AppendEntries to a follower whose next entry has left the leader's log.
 
     It counts as a heartbeat. `index` and `index_term` name the newest entry the snapshot covers,
     `size` is that of its checkpoint in bytes.
@@ -195,41 +196,40 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class SnapshotRead(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """A follower asks for bytes of the snapshot at `index`: of a segment, or of the checkpoint."""
+    """A request for bytes of the snapshot at Raft index `index`: of a segment or the checkpoint."""
 
     request: Number
     index: Number
     stream_id: Number | None
-    """None: the checkpoint itself."""
+    """The segment's stream; None for the checkpoint."""
     base_offset: Number
     position: Number
     length: Number
     generation: Number = 0
-    """Of the segment."""
+    """The segment's generation."""
 
 
 class SnapshotData(msgspec.Struct, frozen=True, array_like=True, tag=12):
     request: Number
     data: bytes | None
-    """None: this snapshot is gone; the next offer names another."""
+    """The bytes asked for; None if this snapshot is gone, and the next offer names another."""
 
 
 class RepairRead(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """A node whose own bytes are damaged asks for batches of a stream, from `offset` on."""
+    """A request for batches of a stream from `offset` on, by a node whose copy is damaged."""
 
     request: Number
     stream_id: Number
     offset: Number
     bytes_max: Number
     generation: Number = 0
-    """Of the segment: batches of another one are of no use."""
+    """The segment's generation: batches of another one are of no use."""
 
 
 class RepairData(msgspec.Struct, frozen=True, array_like=True, tag=15):
     request: Number
     data: bytes | None
-    """Whole batches as they lie in the segment, one at least; None: they are not here, or damaged
-    here too."""
+    """One or more whole batches as stored; None if the sender's are missing or damaged too."""
 
 
 Message: TypeAlias = (
@@ -264,13 +264,13 @@ def pack_entries(entries: list[Entry]) -> list[Entry]:
 
 
 def encode_frame(message: Message) -> tuple[bytes, bytes]:
-    """Head and body of the frame that carries `message`."""
+    """Return head and body of the frame that carries `message`."""
     body = _encoder.encode(message)
     return FRAME_HEAD.pack(len(body), xxhash.xxh3_64_intdigest(body)), body
 
 
 def decode_message(body: memoryview, digest: int) -> Message:
-    """The message in a frame's body; BadFrame if the digest or a type is wrong."""
+    """Return the message in a frame's body. Raises BadFrame if the digest or a type is wrong."""
     if xxhash.xxh3_64_intdigest(body) != digest:
         raise BadFrame("the digest does not match")
     try:

@@ -1,4 +1,4 @@
-"""What a leader knows of the nodes that follow it."""
+"""A leader's bookkeeping: followers' progress, the snapshot on offer, a hand-over."""
 
 from __future__ import annotations
 
@@ -9,25 +9,25 @@ from pysyncobj.node import Node
 
 @dataclass(slots=True)
 class Progress:
-    """What the leader knows of one follower."""
+    """The leader's record of one follower."""
 
     acked: int = 0
-    """Everything up to here is durable there."""
+    """Raft index up to which the follower's log matches and is durable."""
     sequence: int = 0
-    """Newest message of ours that it answered."""
+    """Number of the newest message that the follower has answered."""
     rewound_at: int = -1
-    """Rejections of messages up to this sequence are answered already."""
+    """Newest message number at the last rewind; rejections up to it are dealt with."""
     told_commit: int = 0
-    """Newest commit index it was sent."""
+    """Newest commit index sent to the follower."""
     is_short: bool = False
-    """Its disk has little room left …"""
+    """True if the follower's disk is below its reserve."""
     is_full: bool = False
-    """… or none: it gets heartbeats only."""
+    """True if the follower's disk is full: it gets heartbeats only."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotMark:
-    """What this node can offer to a follower that needs entries the log does not hold any more."""
+    """Raft index, term and checkpoint size of the snapshot that a leader can offer."""
 
     index: int
     term: int

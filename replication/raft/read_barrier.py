@@ -1,7 +1,7 @@
-"""Linearizable reads on any node: ask whoever leads for an index, then read here once that is
-applied.
+"""Linearizable reads on any node: get a Raft index from the leader, and read once it is applied.
 
-Callers that come while a question is under way share the next one.
+Callers that come while a request is under way share the next one: the answer to the current one may
+be older than a write that was acknowledged before they came.
 """
 
 from __future__ import annotations
@@ -16,43 +16,36 @@ from .messages import ReadIndexReply, ReadIndexRequest
 Answer = Callable[["int | None"], None]
 
 ASK_AGAIN_S = 0.25
-"""A question or its answer may be lost with a connection or a leader."""
+"""Time after which a request is repeated: it may be lost with a connection or a leader."""
 
 
 class ReadBarrier:
     def __init__(self, core: RaftCore, gate: Gate, token: str) -> None:
-        """`token` is this process's own hexadecimal number: an answer to a question of the process
-        before it, which comes late, must not be taken for one of now.
-        """
         self._core = core
         self._gate = gate
+        # Numbers start at this process's random `token`, so that a late answer to the previous
+        # process is not taken for a current one.
         self._request = int(token[:12], 16)
         self._first_request = self._request
-        """The first for those who wait now. Any answer since is theirs: one that takes longer than
-        ASK_AGAIN_S counts, too.
-        """
+        """First request sent for the current waiters; a late answer to it is still good."""
         self._asked_at = 0.0
         self._asked: str | None = None
-        """Who led then."""
+        """The leader at the time of the last request."""
         self._asking: list[Answer] = []
         self._next: list[Answer] = []
 
     @property
     def is_asked(self) -> bool:
-        """Does anybody wait?"""
+        """True if a read waits."""
         return bool(self._asking or self._next)
 
     def ask(self, answer: Answer) -> None:
-        """Answer with an index that covers all that was acknowledged before now; None: nobody
-        leads.
-        """
+        """Answer with a Raft index that covers all acknowledged writes; None without a leader."""
         self._next.append(answer)
         self.poll()
 
     def poll(self) -> None:
-        """Called every turn: ask for those who wait; once more if no answer came, or another node
-        leads since.
-        """
+        """Send a request for the waiters, or again after silence or a change of leader."""
         if self._asking and (
             self._core.leader_id() != self._asked or clock.now() - self._asked_at > ASK_AGAIN_S
         ):
@@ -75,7 +68,7 @@ class ReadBarrier:
             self.on_reply(ReadIndexReply(request, None))
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
-        """Another node asks this one."""
+        """Answer a follower's request."""
 
         def answer(index: int | None) -> None:
             self._gate.post(peer, ReadIndexReply(message.request, index))
@@ -86,7 +79,7 @@ class ReadBarrier:
         if not self._first_request <= reply.request <= self._request:
             return
         if reply.index is None and reply.request != self._request:
-            return  # another node may lead since
+            return  # a newer request is under way, maybe to another leader
         answered, self._asking = self._asking, []
         for answer in answered:
             answer(reply.index)

@@ -19,14 +19,14 @@ class ReadGate:
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int, Answer]] = []
         self._round: int | None = None
-        """Sequence below which the newest round began; reads after it need another."""
+        """Number of the newest round's first message; reads added since need another round."""
 
     def add(self, index: int, sequence: int, answer: Answer) -> None:
         """Wait until messages newer than `sequence` are answered, then answer `index`."""
         self.waiting.append((index, sequence, answer))
 
     def start_round(self, sequence: int) -> bool:
-        """Some reads wait: True if no round under way covers them all; the caller sends one now."""
+        """Return True if no round under way covers all waiting reads; the caller then sends one."""
         newest = self.waiting[-1][1]
         if self._round is not None and newest < self._round:
             return False
@@ -34,9 +34,7 @@ class ReadGate:
         return True
 
     def check(self, echoed: Callable[[int], int], quorum: Callable[[int], bool]) -> None:
-        """Answer the reads whose round is complete; `echoed(s)` counts nodes that answered a
-        message after `s`.
-        """
+        """Answer the reads that a majority confirmed; `echoed(s)` counts nodes past message `s`."""
         done = 0
         for _, sequence, _ in self.waiting:
             if not quorum(echoed(sequence)):
@@ -47,7 +45,7 @@ class ReadGate:
             answer(index)
 
     def fail(self) -> None:
-        """Leadership is lost, or new: nobody is answered from an older one."""
+        """Answer all reads with None: a round is good for one leadership only."""
         waiting, self.waiting, self._round = self.waiting, [], None
         for _, _, answer in waiting:
             answer(None)

@@ -58,8 +58,9 @@ KEPT_METHODS = {
 
 
 class Peer(Node):  # type: ignore[misc]
-    """A node of the cluster. There is one object for each id, so Python's own comparison will do:
-    that of `Node` runs Python code, dozens of times for a small append.
+    """A node, compared by identity: there is one object for each id.
+
+    `Node`'s own comparison runs Python code, dozens of times for a small append.
     """
 
     __eq__ = object.__eq__
@@ -79,9 +80,7 @@ class Stock(property, Generic[T]):
         super().__init__(attrgetter(key), lambda instance, value: setattr(instance, key, value))
 
     def __set_name__(self, owner: type, name: str) -> None:
-        """Reads None before SyncObj has set the field: its constructor calls `getattr` for every
-        name of `dir(self)`.
-        """
+        """Default the field to None: SyncObj's constructor reads all of `dir(self)` early."""
         setattr(owner, self._key, None)
 
     if TYPE_CHECKING:
@@ -95,11 +94,11 @@ class Stock(property, Generic[T]):
 
 
 syncobj.monotonicTime = clock.now
-"""In C, where pysyncobj has a function of its own."""
+"""The clock in C, in place of pysyncobj's Python function."""
 
 
 def is_released(method: str) -> bool:
-    """Is it the method of that name in `syncobj.py`, put there by nobody else?"""
+    """Return whether SyncObj's method is the one defined in `syncobj.py`, not a patch."""
     code = getattr(SyncObj, method).__code__
     name = f"SyncObj.{method.removeprefix('_SyncObj')}"
     return (code.co_filename, code.co_qualname) == (syncobj.__file__, name)

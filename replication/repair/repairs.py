@@ -1,10 +1,10 @@
 """Damaged bytes of the streams' segments, replaced from other nodes while everything goes on.
 
 Replicas' segments are equal byte for byte, so what one node cannot read any more another one has.
-Whoever comes upon damage reports the place: a reader, a node that wanted a copy, the scrub, the
-start. One place at a time is taken up:
+Damage is reported by its place, a stream and an offset: by a reader, a peer's request, the scrub or
+the start. One place at a time is taken up:
 
-    is it still there?  →  ask the leader, then the others  →  mend, and verify what follows
+    is it still there?  →  ask the leader, then the others  →  repair, and verify what follows
 
 A copy comes checked from the other node's own files, and is checked again here, against its
 surroundings too, before anything is written. A place that nobody could help with is tried again
@@ -32,19 +32,19 @@ from .scrub import Scrub
 
 logger = logging.getLogger(__name__)
 
-PLACES_MAX = 1_000
-"""Damage found beyond that is forgotten, and found again later."""
+PENDING_MAX = 1_000
+"""Pending repairs, at most; damage beyond that is forgotten, and found again later."""
 COPY_BYTES_MAX = 1 << 20
-"""Sent at a time to who asks for more; a larger batch goes whole."""
+"""Size of a copy for another node, at most; a larger batch goes whole."""
 AGAIN_S = 1.0
-"""Pause after all nodes were asked in vain; doubles up to …"""
+"""Pause after all nodes were asked in vain; it doubles up to `AGAIN_S_MAX`."""
 AGAIN_S_MAX = 10.0
 AWAY = "away"
-"""Of a copy: its node cannot be reached, or did not answer."""
+"""State of a copy whose node cannot be reached, or did not answer."""
 DAMAGED = "damaged"
-"""Or the node has none."""
+"""State of a copy that is damaged or missing on its node too."""
 UNFIT = "unfit"
-"""It does not belong where this node lacks one."""
+"""State of a copy that does not fit between this node's batches."""
 
 Then = Callable[[bool], None]
 
@@ -59,7 +59,7 @@ class PendingRepair:
     failures: int = 0
     again_at: float = 0.0
     copies: dict[str, str] = field(default_factory=dict)
-    """What was found of the other nodes' copies when they were last asked, by node."""
+    """State of each peer's copy when it was last asked for, by node."""
     waiting: list[Then] = field(default_factory=list)
 
     @property
@@ -68,7 +68,7 @@ class PendingRepair:
 
     @property
     def generation(self) -> int:
-        """Of the segment: another one may be in its place by now."""
+        """Generation of the damaged segment, which compaction may have replaced by now."""
         return generation_of(self.damage.path)
 
     def facts(self) -> dict[str, object]:
@@ -77,15 +77,15 @@ class PendingRepair:
 
 
 class Repaired(NamedTuple):
-    """What became of an attempt."""
+    """The outcome of writing one copy."""
 
     written_bytes: int = 0
     end_offset: int | None = None
-    """The place is repaired up to here; None: it is not."""
+    """Offset up to which the damage is repaired; None if it is not."""
     damage: DamagedBatch | None = None
-    """What is damaged now: before, at or behind the place."""
+    """Damage that is left: before, at or after the repaired batches."""
     refused: str | None = None
-    """The copy was bad."""
+    """The reason that the copy was refused."""
 
 
 class Repairs:
@@ -97,121 +97,119 @@ class Repairs:
         self._measures = context.measures
         self._post = context.core.gate.post
         self._wake = context.wake
-        self._places: dict[tuple[int, int], PendingRepair] = {}
+        self._pending: dict[tuple[int, int], PendingRepair] = {}
         self._fetcher = Fetcher(self._jobs, self._post)
         self._scrub = Scrub(context, self, renew_checkpoint)
         for stream_id, damage in self._stream_files.found_damaged:
             self._note(stream_id, damage)
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
-        """Have a damaged batch repaired. `then` hears True when it is worth to look again, False
-        when nobody could help for now.
-        """
-        place = self._note(stream_id, damage)
+        """Have a batch repaired. `then` gets True to read again, False if nobody can help now."""
+        pending = self._note(stream_id, damage)
         self._wake()
         if then is None:
             return
-        if place is None or (place.failures and place.again_at > clock.now()):
+        if pending is None or (pending.failures and pending.again_at > clock.now()):
             then(False)
         else:
-            place.waiting.append(then)
+            pending.waiting.append(then)
 
     def _note(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
-        place = self._places.get((stream_id, damage.offset))
-        if place is None and len(self._places) < PLACES_MAX:
-            place = PendingRepair(stream_id, damage)
-            self._places[place.key] = place
-            logger.warning("damaged", extra=place.facts())
-        return place
+        pending = self._pending.get((stream_id, damage.offset))
+        if pending is None and len(self._pending) < PENDING_MAX:
+            pending = PendingRepair(stream_id, damage)
+            self._pending[pending.key] = pending
+            logger.warning("damaged", extra=pending.facts())
+        return pending
 
     def is_damaged(self, stream_id: int, offset: int) -> bool:
-        return (stream_id, offset) in self._places
+        return (stream_id, offset) in self._pending
 
     @property
     def count(self) -> int:
-        """How many places wait to be repaired."""
-        return len(self._places)
+        """Number of pending repairs."""
+        return len(self._pending)
 
     @property
     def unrepaired_count(self) -> int:
-        """How many of them nobody could help with so far."""
-        return sum(place.failures > 0 for place in self._places.values())
+        """Number of pending repairs that no peer could help with so far."""
+        return sum(pending.failures > 0 for pending in self._pending.values())
 
     def copies(self, stream_id: int, offset: int) -> dict[str, str]:
-        """What was found of the other nodes' copies of a damaged batch, by node."""
-        place = self._places.get((stream_id, offset))
-        return place.copies if place is not None else {}
+        """Return the state of each peer's copy of a damaged batch, by node."""
+        pending = self._pending.get((stream_id, offset))
+        return pending.copies if pending is not None else {}
 
     def places(self, count_max: int) -> list[DamagedPlace]:
-        """The first of them."""
+        """Describe the first `count_max` pending repairs."""
         names = {stream.id: stream.name for stream in self._machine.streams.values()}
         return [
             DamagedPlace(
-                names.get(place.stream_id),
-                place.damage.base_offset,
-                place.damage.position,
-                place.damage.offset,
-                place.damage.reason,
-                place.copies,
+                names.get(pending.stream_id),
+                pending.damage.base_offset,
+                pending.damage.position,
+                pending.damage.offset,
+                pending.damage.reason,
+                pending.copies,
             )
-            for place in list(self._places.values())[:count_max]
+            for pending in list(self._pending.values())[:count_max]
         ]
 
     def poll(self) -> None:
-        """Called now and then."""
+        """Step the scrub, and take up the next repair that is due."""
         now = clock.now()
         self._scrub.poll(now)
         if self._fetcher.is_busy:
             self._fetcher.stop_waiting(now)
             return
-        due = (place for place in self._places.values() if place.again_at <= now)
-        place = next(due, None)
-        if place is not None:
-            self._take_up(place)
+        due = (pending for pending in self._pending.values() if pending.again_at <= now)
+        pending = next(due, None)
+        if pending is not None:
+            self._take_up(pending)
 
     # ---- this node's damage
 
-    def _take_up(self, place: PendingRepair) -> None:
+    def _take_up(self, pending: PendingRepair) -> None:
         peers = self._core.connected_members()
         others = [member.id for member in self._core.members.newest.members]
         node_id = self._core.members.node_id
-        place.copies = {each: AWAY for each in sorted(others) if each != node_id}
+        pending.copies = {each: AWAY for each in sorted(others) if each != node_id}
         if not peers and len(others) > 1:
-            # A start, or a cut: whoever waits goes on waiting.
-            place.again_at = clock.now() + AGAIN_S
+            # No peer is connected, as at a start or in a partition: readers go on waiting.
+            pending.again_at = clock.now() + AGAIN_S
             return
-        self._fetcher.begin(self._repair(place, peers))
+        self._fetcher.begin(self._repair(pending, peers))
 
-    def _repair(self, place: PendingRepair, peers: list[str]) -> Steps:
+    def _repair(self, pending: PendingRepair, peers: list[str]) -> Steps:
         """Ask one node after the other, until one has a copy that fits."""
-        generation = yield partial(self._stream_files.generation_at, *place.key)
-        if generation != place.generation:
-            self._end(place, "the damaged segment is gone")
+        generation = yield partial(self._stream_files.generation_at, *pending.key)
+        if generation != pending.generation:
+            self._end(pending, "the damaged segment is gone")
             return
         for peer in peers:
-            wanted = (*place.key, PIECE_BYTES, generation)
+            wanted = (*pending.key, PIECE_BYTES, generation)
             answer = yield self._fetcher.ask(peer, RepairRead, *wanted)
             if answer is None:
                 continue
             if answer.data is None:
-                place.copies[peer] = DAMAGED
+                pending.copies[peer] = DAMAGED
                 continue
-            repaired: Repaired = yield partial(self._write, place, answer.data)
+            repaired: Repaired = yield partial(self._write, pending, answer.data)
             if repaired.refused is None:
-                self._repaired(place, repaired)
+                self._repaired(pending, repaired)
                 return
-            facts = {**place.facts(), "peer": peer, "refused": repaired.refused}
+            facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
             logger.warning("a bad copy", extra=facts)
-            place.copies[peer] = UNFIT
-        self._put_off(place)
+            pending.copies[peer] = UNFIT
+        self._put_off(pending)
 
     def on_data(self, peer: str, message: RepairData) -> None:
-        """A copy arrived, or a refusal."""
+        """Take a peer's copy, or its refusal."""
         self._fetcher.answered(peer, message)
 
-    def _write(self, place: PendingRepair, data: bytes) -> Repaired:
-        files, (stream_id, offset) = self._stream_files, place.key
-        if files.generation_at(stream_id, offset) != place.generation:
+    def _write(self, pending: PendingRepair, data: bytes) -> Repaired:
+        files, (stream_id, offset) = self._stream_files, pending.key
+        if files.generation_at(stream_id, offset) != pending.generation:
             return Repaired(end_offset=offset)
         try:
             behind, written = files.repair(stream_id, offset, data)
@@ -225,51 +223,51 @@ class Repairs:
             return Repaired(written, behind.offset, damage)
         return Repaired(written, behind.offset)
 
-    def _repaired(self, place: PendingRepair, repaired: Repaired) -> None:
+    def _repaired(self, pending: PendingRepair, repaired: Repaired) -> None:
         written, end_offset, damage, _ = repaired
-        place.repaired_bytes += written
+        pending.repaired_bytes += written
         self._measures.repaired_bytes += written
         if end_offset is None:
-            self._put_off(place)
+            self._put_off(pending)
         elif damage is not None and damage.offset == end_offset:
-            self._go_on(place, damage)
+            self._go_on(pending, damage)
             return
         else:
-            self._end(place, "mended")
+            self._end(pending, "mended")
         if damage is not None:
-            self.report(place.stream_id, damage)
+            self.report(pending.stream_id, damage)
 
-    def _go_on(self, place: PendingRepair, damage: DamagedBatch) -> None:
-        """The batch behind the repaired ones is damaged too: the same place, a little further."""
-        del self._places[place.key]
-        self._answer(place, True)
-        place.damage = damage
-        self._places.setdefault(place.key, place)
+    def _go_on(self, pending: PendingRepair, damage: DamagedBatch) -> None:
+        """Move a repair on to the next batch, which is damaged too."""
+        del self._pending[pending.key]
+        self._answer(pending, True)
+        pending.damage = damage
+        self._pending.setdefault(pending.key, pending)
 
-    def _end(self, place: PendingRepair, event: str) -> None:
-        logger.info(event, extra={**place.facts(), "bytes": place.repaired_bytes})
-        del self._places[place.key]
-        self._answer(place, True)
+    def _end(self, pending: PendingRepair, event: str) -> None:
+        logger.info(event, extra={**pending.facts(), "bytes": pending.repaired_bytes})
+        del self._pending[pending.key]
+        self._answer(pending, True)
 
-    def _put_off(self, place: PendingRepair) -> None:
-        """Nobody can help now, or something before it must be repaired first."""
-        pause_s = min(AGAIN_S * 2**place.failures, AGAIN_S_MAX)
-        place.failures = min(place.failures + 1, 10)
-        place.again_at = clock.now() + pause_s
-        if place.failures == 1:
-            facts = {**place.facts(), "again_in_s": pause_s, "copies": place.copies}
+    def _put_off(self, pending: PendingRepair) -> None:
+        """Retry later: nobody can help now, or earlier damage must be repaired first."""
+        pause_s = min(AGAIN_S * 2**pending.failures, AGAIN_S_MAX)
+        pending.failures = min(pending.failures + 1, 10)
+        pending.again_at = clock.now() + pause_s
+        if pending.failures == 1:
+            facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
             logger.warning("not mended yet", extra=facts)
-        self._answer(place, False)
+        self._answer(pending, False)
 
-    def _answer(self, place: PendingRepair, is_repaired: bool) -> None:
-        waiting, place.waiting = place.waiting, []
+    def _answer(self, pending: PendingRepair, is_repaired: bool) -> None:
+        waiting, pending.waiting = pending.waiting, []
         for then in waiting:
             then(is_repaired)
 
     # ---- another node's damage
 
     def on_read(self, peer: str, request: RepairRead) -> None:
-        """Send what another node lacks, if it is sound here."""
+        """Send the batches that another node lacks, if they are sound here."""
         job = partial(self._copy, request)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._copied, peer, request))
 

@@ -1,5 +1,4 @@
-"""Reads all segments and the checkpoint in the background, slowly, to find damage while other nodes
-can still help.
+"""The scrub: reads all segments and the checkpoint slowly, to find damage while peers can help.
 
 One small job at a time on the streams thread, so that whoever wants something else from the disk
 waits for one piece at most. At a damaged place it waits a while for the repair and goes on from
@@ -27,16 +26,16 @@ logger = logging.getLogger(__name__)
 
 PIECE_BYTES = 64 << 10
 STEP_BYTES_MIN = 16 << 10
-"""What a job costs at least, however little it read."""
+"""Bytes that a job is charged at least, however little it read."""
 FIRST_S = 10.0
-"""From the start to the first round."""
+"""Time from the start to the first round."""
 LATE_S_MAX = 1.0
-"""Time lost is made up for, up to this much."""
+"""Lost time that the pace makes up for, at most."""
 REPAIR_S = 10.0
 
 
 class Damages(Protocol):
-    """Where damage is reported to."""
+    """The receiver of damage reports."""
 
     def report(self, stream_id: int, damage: DamagedBatch) -> None: ...
     def is_damaged(self, stream_id: int, offset: int) -> bool: ...
@@ -59,13 +58,13 @@ class Scrub:
         self._is_reading = False
         self._next_at: float | None = None
         self._streams: list[int] = []
-        """Left in this round, the current one last."""
+        """Ids of the streams left in this round, the current one last."""
         self._cursor = VerifyCursor()
         self._waits_for: DamagedBatch | None = None
         self._waits_until = 0.0
 
     def poll(self, now: float) -> None:
-        """Called now and then."""
+        """Begin the next step if it is due."""
         if self._is_reading or not self._limits.scrub_bytes_per_s:
             return
         if self._next_at is None:
@@ -98,7 +97,7 @@ class Scrub:
         self._next(size or 0)
 
     def _next(self, size: int) -> None:
-        """Rest for what was read, or until the next round."""
+        """Set the next step by the bytes just read, or the next round after the last."""
         assert self._next_at is not None
         if self._streams or self._is_at_checkpoint:
             self._next_at += max(size, STEP_BYTES_MIN) / self._limits.scrub_bytes_per_s
@@ -106,7 +105,7 @@ class Scrub:
             self._next_at += self._limits.scrub_pause_s
 
     def _is_waiting(self, now: float) -> bool:
-        """Is the damage found last still being repaired? If it was, forget it."""
+        """Return whether the scrub still waits for the repair of the damage that it found."""
         damage = self._waits_for
         if damage is None:
             return False
@@ -144,7 +143,7 @@ class Scrub:
 
 
 class CheckpointScrub:
-    """Reads the checkpoint, a section at a time.
+    """The scrub of the checkpoint, a section at a time.
 
     A damaged checkpoint is simply written anew, since memory has all of what it says. Unnoticed, it
     would make the next start fetch everything from another node.
@@ -153,21 +152,20 @@ class CheckpointScrub:
     def __init__(
         self, files: FileSystem, folder: str, measures: Measures, renew: Callable[[], None]
     ) -> None:
-        """`renew` has another checkpoint written."""
         self._files = files
         self._path = checkpoint.path_in(folder)
         self._measures = measures
         self._renew = renew
         self._at = checkpoint.SectionPlace()
         self._saved = 0
-        """How many had been saved when this reading began."""
+        """Number of checkpoints saved when this pass began."""
 
     def begin(self) -> None:
         self._at = checkpoint.SectionPlace()
         self._saved = self._measures.checkpoints
 
     def step(self) -> checkpoint.SectionPlace | Damaged | None:
-        """On the streams thread: check the next section."""
+        """Check the next section, on the streams thread."""
         try:
             if self._files.exists(self._path):
                 return checkpoint.check_next(self._files, self._path, self._at)
@@ -176,9 +174,9 @@ class CheckpointScrub:
         return None
 
     def stepped(self, found: checkpoint.SectionPlace | Damaged | None) -> int | None:
-        """Take in what `step` found; the bytes it checked, None at the end."""
+        """Take the result of `step`, and return the bytes it checked; None at the end."""
         if self._measures.checkpoints != self._saved:
-            # Another one has the name by now, and was written just now.
+            # A new checkpoint has replaced the one being read.
             return None
         if isinstance(found, Damaged):
             logger.error("the checkpoint is damaged", extra={"reason": str(found)})

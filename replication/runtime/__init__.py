@@ -1,1 +1,1 @@
-"""Clock, event loop, threads: what a simulator replaces."""
+"""Clock, event loop and worker threads: the seam that a simulator replaces."""

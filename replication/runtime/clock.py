@@ -1,13 +1,9 @@
-"""The monotonic clock of everything that waits or times out; a simulator puts its own here, so
-callers write `clock.now()`.
-"""
+"""The monotonic clock of all timers. Call it as `clock.now()`: a simulator replaces it here."""
 
 import time
 
 now = time.monotonic
-"""Seconds, by the event loop's clock too. The system's own function: looking at the time runs no
-Python code.
-"""
+"""Returns seconds on the event loop's clock; the system's function, so that no Python code runs."""
 
 sleep = time.sleep
-"""Takes seconds. Of 0 it lets another thread have Python's lock."""
+"""Sleeps for seconds; with 0 it lets another thread have Python's lock."""

@@ -1,6 +1,4 @@
-"""Gives freed memory back to the system. The C library keeps it: by itself it gives back only what
-lies at the end of a thread's heap.
-"""
+"""Returns freed memory to the system. By itself the C library returns only the end of a heap."""
 
 from __future__ import annotations
 
@@ -24,9 +22,9 @@ def give_back() -> None:
 
 
 async def give_back_after_rushes() -> None:
-    """Whenever the process has taken RUSH_BYTES more than it needed before, give back what is free.
+    """Give free memory back whenever the process has grown by `RUSH_BYTES`.
 
-    Large messages come into memory of their own, and what stays of them lies in between.
+    Large messages get memory of their own, and the few objects that outlive them pin it.
     """
     needed = _resident_bytes()
     while True:
@@ -38,7 +36,7 @@ async def give_back_after_rushes() -> None:
 
 
 def _resident_bytes() -> int:
-    """0 where the system does not tell."""
+    """Return the process's resident memory; 0 where the system does not tell."""
     try:
         with open("/proc/self/statm", "rb") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

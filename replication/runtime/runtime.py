@@ -20,12 +20,12 @@ from typing import Any, Protocol, TypeVar
 
 T = TypeVar("T")
 QUICK_S = 0.002
-"""The loop waits for a job that usually takes less than this, for twice as long at most."""
+"""Usual length of a job below which the loop waits for it; it waits twice as long at most."""
 _UNSET: Any = object()
 
 
 class WorkerThread(enum.Enum):
-    """A thread is a thread: its jobs run one after the other.
+    """The worker threads; the jobs of each run one after the other.
 
     The write-ahead log has its thread to itself: an append's fsync must not queue behind a
     checkpoint's.
@@ -34,12 +34,12 @@ class WorkerThread(enum.Enum):
     WAL = "wal"
     STREAMS = "streams"
     INDEX = "index"
-    """Secondary indexes: nobody who appends or reads waits for it."""
+    """The thread of secondary indexes, which no append or read waits for."""
 
 
 class Runtime(Protocol):
     def wall_ms(self) -> int:
-        """Wall clock, ms since the epoch; may jump."""
+        """Return the wall clock, ms since the epoch; it may jump."""
 
     def call_soon(self, callback: Callable[[], None], /) -> object: ...
     def call_at(self, when: float, callback: Callable[[], None], /) -> object:
@@ -48,28 +48,24 @@ class Runtime(Protocol):
     def run(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> None:
-        """Run `job` on the worker thread, then `done` on the loop; `Future.result` raises what the
-        job raised.
-        """
+        """Run `job` on the worker thread, then `done` on the loop with the job's future."""
 
     def may_wait(self, seconds: float) -> bool:
-        """May the loop wait for a job that takes about so long?"""
+        """Return whether the loop may wait for a job that takes about so long."""
 
     def run_quickly(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        """Run `job` on the worker thread and wait for it a moment. If it ends in time, its future
-        is returned, and `done` is not called; if not, None is, and `done` is called as by `run`.
+        """Run `job` on the worker thread and wait for it a moment. Return its future if it ends in
+        time; else return None, and call `done` later as `run` does.
         """
 
     def token(self) -> str:
-        """A fresh random identifier."""
+        """Return a fresh random identifier."""
 
 
 class Done(Future[Any]):
-    """The future of a job that has ended. It has no locks: those of a real one cost as much as a
-    small append.
-    """
+    """The future of a finished job, without locks: those cost as much as a small append."""
 
     def __init__(self) -> None:
         self._result = _UNSET
@@ -77,7 +73,7 @@ class Done(Future[Any]):
 
     @classmethod
     def of(cls, job: Callable[[], Any]) -> Done:
-        """Run `job`; what it returned, or raised, is the result."""
+        """Run `job`, and return a future with its result or exception."""
         done = cls()
         try:
             done.set_result(job())
@@ -102,9 +98,7 @@ class Done(Future[Any]):
 
 
 class Wait:
-    """Lets the loop wait for a job on a thread, for a limited time. If the job ends later, `late`
-    is called on the thread.
-    """
+    """The loop's timed wait for a job. If the job ends later, its thread calls `late`."""
 
     def __init__(self, late: Callable[[Future[Any]], None]) -> None:
         self._late = late
@@ -112,10 +106,10 @@ class Wait:
         self._ended = threading.Lock()
         self._ended.acquire()
         self._decided = threading.Lock()
-        """Taken by whoever is first: the job that ends, or the loop that gives up."""
+        """Lock taken by whichever is first: the job that ends, or the loop that gives up."""
 
     def ended(self, result: Future[Any]) -> None:
-        """On the thread."""
+        """Hand over the job's result; called on the worker thread."""
         self._result = result
         if self._decided.acquire(blocking=False):
             self._ended.release()
@@ -123,7 +117,7 @@ class Wait:
             self._late(result)
 
     def result(self, timeout_s: float) -> Future[Any] | None:
-        """On the loop; None if it takes longer."""
+        """Wait on the loop for the job's result; None if it takes longer."""
         if not self._ended.acquire(timeout=timeout_s):
             if self._decided.acquire(blocking=False):
                 return None
@@ -132,7 +126,7 @@ class Wait:
 
 
 class SerialExecutor:
-    """Runs jobs one after the other and hands each back to the loop.
+    """One worker thread: runs jobs in order and hands each result back to the loop.
 
     A job that hangs in the disk cannot keep the process from ending: the thread is a daemon.
     """
@@ -205,15 +199,15 @@ class AsyncioRuntime:
 
 
 def check(done: Future[Any]) -> None:
-    """Raise what the job raised; its result does not matter."""
+    """Raise the job's exception, if any; its result does not matter."""
     done.result()
 
 
 class Jobs:
-    """Jobs and timers of one engine: what raises in their callbacks ends the node."""
+    """Jobs and timers of one engine: an exception in their callbacks ends the node."""
 
     def __init__(self, runtime: Runtime, guard: Callable[..., None]) -> None:
-        """`guard` calls a step with the arguments behind it, unless the engine has stopped."""
+        """`guard(step, *args)` calls a step, unless the engine has stopped."""
         self._runtime = runtime
         self._guard = guard
 

@@ -1,1 +1,1 @@
-"""Find records by value: what an index covers, and a scan of the rest."""
+"""Find records by value: through a secondary index, and by a scan of what it does not cover."""

@@ -1,7 +1,7 @@
-"""Where a search goes on: opaque to clients, good on every node.
+"""Search cursors: opaque to clients, good on every node.
 
-It names the index by its id, so that one of another definition is refused, carries a digest of the
-search, and the Raft index that its page showed: who goes on sees no less.
+A cursor has the secondary index's id, so that one of another definition is refused; a digest of the
+search; and the Raft index that its page showed, so that the next page sees no less.
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
     digest: bytes
     applied_index: Number
     offset: Number
-    """By offset: where to go on; by value: of the last record looked at."""
+    """The next offset in a search by offset; the last one looked at in a search by value."""
     value: _Value | None
-    """Of the last record looked at, as an index has it; None in searches by offset."""
+    """Encoded value of the last record looked at; None in a search by offset."""
 
     @property
     def hit(self) -> Hit | None:
@@ -51,7 +51,7 @@ def pack_cursor(
 
 
 def unpack_cursor(text: str) -> Cursor:
-    """Raises BadSearch for anything that `pack_cursor` did not make."""
+    """Decode a cursor. Raises BadSearch for anything that `pack_cursor` did not make."""
     try:
         if not _TEXT.fullmatch(text):
             raise ValueError("other characters, or too long")

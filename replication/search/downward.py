@@ -9,11 +9,10 @@ from typing import Final, TypeAlias
 from ...storage.batches.batch import Batch
 
 Read: TypeAlias = Callable[[int, int], Awaitable[Sequence[Batch]]]
-"""Given an offset and a number of bytes, it returns whole batches from the one that holds the
-offset on: about so many bytes, and one batch at least."""
+"""Returns whole batches from the one that holds an offset: about so many bytes, one at least."""
 
 _SHARE: Final = 0.75
-"""Of the bytes that may be read, those that are expected to come: few reads end too early."""
+"""Share of the allowed bytes that a read aims at, so that few reads end too early."""
 
 
 class Descent:
@@ -25,13 +24,13 @@ class Descent:
     """
 
     def __init__(self, read: Read, at: int, record_bytes: float) -> None:
-        """`record_bytes`: how much a record takes in this stream, about."""
+        """Begin below offset `at`; `record_bytes` estimates the size of a record."""
         self.at = at
-        """The records from here on were read, or passed over."""
+        """Offset from which the records were read, or passed over."""
         self._read = read
         self._record_bytes = record_bytes
         self._large_at = 0
-        """Where there was too much to go on, when that was tried last."""
+        """Offset at which the last oversized read had to stop."""
 
     async def next(
         self, low: int, bytes_max: int, records_max: float = math.inf

@@ -1,4 +1,4 @@
-"""What a search is put together from: who reads, a page with room, records looked up by offset."""
+"""The parts of a search: its reader, a page with room, records looked up by offset."""
 
 from __future__ import annotations
 
@@ -20,44 +20,43 @@ from .terms import Terms
 T = TypeVar("T")
 
 FETCH_BYTES: Final = 32 << 20
-"""Read at most, about, to look records of one page up."""
+"""Bytes read to look up the records of one page, about at most."""
 MATCH_BYTES: Final = 2 << 20
-"""Of records held at a time: what is compressed may unpack to a lot."""
+"""Bytes of records held at a time: a compressed batch may unpack to a lot."""
 ON_LOOP_BYTES: Final = 64 << 10
-"""What is larger is decoded on a thread."""
+"""Bytes decoded on the event loop; more go to a worker thread."""
 ON_LOOP_ROWS: Final = 4_000
-"""With more, a few are found on a thread: to pass over this many takes 0.1 ms."""
+"""Records of a batch picked on the event loop, at most: passing over this many takes 0.1 ms."""
 _CHUNK: Final = 128
-"""Hits whose records are looked up together: so a batch with many of them is taken apart once."""
+"""Hits whose records are looked up together, so that a batch with many is decoded once."""
 
 
 class Reader(Protocol):
-    """What a search awaits."""
+    """The reads that a search awaits."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Whole batches from the one that holds `offset`, one at least; empty if the stream is
-        gone. Raises OffsetTrimmed.
-        """
+        """Return whole batches from `offset` on; none if the stream is gone. OffsetTrimmed."""
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
-        """On the streams thread: the batch that holds `offset`; empty if no file has it. Raises
-        OffsetOutOfRange, DamagedBatch.
+        """Return the batch that holds `offset`, if a file has it; on the streams thread.
+
+        Raises OffsetOutOfRange, DamagedBatch.
         """
 
 
 @dataclass(slots=True)
 class FilterCounts:
-    """Of segments, by all scans since the node started."""
+    """Segments that filters were asked about and ruled out, since the node started."""
 
     looked_at: int = 0
     skipped: int = 0
 
 
 class Part(NamedTuple):
-    """Some records, and from where to go on; None at the end."""
+    """Some records, and the offset at which to go on; None at the end."""
 
     records: list[StoredRecord]
     offset: int | None
@@ -87,21 +86,19 @@ class Page:
 
 
 class Fetched:
-    """The records of hits, some at a time, each batch read once for its hits among those. About
-    MATCH_BYTES of them are held.
-    """
+    """The records of hits, about MATCH_BYTES at a time, each batch read once for all its hits."""
 
     def __init__(self, stream: Stream, reader: Reader) -> None:
         self.bytes_left = FETCH_BYTES
         self.at_hand: Batch | None = None
-        """Read already."""
+        """A batch that was read already."""
         self._stream = stream
         self._reader = reader
         self._records: dict[int, StoredRecord | None] = {}
-        """Records by their offsets; None: it is not there any more."""
+        """Records by offset; None for one that is gone."""
 
     async def get(self, hits: Sequence[Hit], number: int, count: int) -> StoredRecord | None:
-        """The record of hit `number`, if it is still there; about `count` of them are wanted."""
+        """Return the record of hit `number` unless it is gone; about `count` hits are wanted."""
         offset = hits[number].offset
         if offset not in self._records:
             ahead = hits[number : number + max(1, min(count, _CHUNK))]
@@ -152,7 +149,7 @@ def _pick(batch: Batch, wanted: list[int]) -> dict[int, StoredRecord]:
 def matches(
     batches: Iterable[Batch], offsets: range, find: Find, terms: Terms, *, is_down: bool = False
 ) -> tuple[list[StoredRecord], int]:
-    """The matches at `offsets`, up to MATCH_BYTES or a record more, and how far these reach.
+    """Return the matches at `offsets`, up to MATCH_BYTES or a record more, and their reach.
 
     With `is_down` the newest come first, as the batches have to.
     """

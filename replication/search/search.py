@@ -1,4 +1,4 @@
-"""Finding records by value: what the index covers, and a scan of what it does not.
+"""One page of a search: through the secondary index, and by a scan of what it does not cover.
 
 An index is a hint: every hit is looked up and checked against its record, so what is stale in it
 (trimmed, compacted away, cut) does no harm. What it does not cover yet is read; so an answer is
@@ -47,9 +47,9 @@ from .terms import Terms
 T = TypeVar("T")
 
 SCAN_BYTES: Final = 8 << 20
-"""Read at most, about, for one page of a scan."""
+"""Bytes read for one page of a scan, about at most."""
 TAIL_RECORDS_MAX: Final = 20_000
-"""Not covered by an index whose answers are in order of value."""
+"""Records that the secondary index may lag behind, for a search in order of value."""
 TAIL_WAIT_S: Final = 2.0
 TAIL_LOOK_S: Final = 0.02
 VISITS_MAX: Final = 20_000
@@ -93,7 +93,7 @@ class Search:
     # ---- by offset
 
     async def up(self, start: int) -> int | None:
-        """Fill the page from offset `start` on. Returns where to go on, None at the end."""
+        """Fill the page from offset `start` on; return where to go on, None at the end."""
         at = max(start, self.stream.log_start_offset)
         low, high = self._terms.span()
         found = await self._look_up(low + at.to_bytes(8, "big"), high, range(at, self._end))
@@ -107,9 +107,7 @@ class Search:
         return await self._scan_up(at)
 
     async def down(self, end: int) -> int | None:
-        """Fill the page with what is below offset `end`, newest first. Returns the offset below
-        which to go on, None at the start.
-        """
+        """Fill the page downward from below `end`; return the next end, None at the start."""
         top = min(end, self._end)
         low, _ = self._terms.span()
         covered = self._covered()
@@ -138,7 +136,7 @@ class Search:
     async def _look_up(
         self, low: bytes, high: bytes, offsets: range, *, is_reverse: bool = False
     ) -> Found | None:
-        """Look into the index's tree; None if there is none that can be used."""
+        """Look the range up in the tree; None if there is none that can be used."""
         opened = self._tree.tree if self._tree is not None else None
         if opened is None:
             return None
@@ -163,8 +161,9 @@ class Search:
         return found if found.through else None
 
     def _with_batch(self, find: Callable[[], Found]) -> tuple[Found, Batch | None]:
-        """What is found, and at once the batch of the first hit: to change threads a second time
-        would take longer than all of it. What cannot be read is left to whoever wants it.
+        """Return the hits and the first one's batch: a second change of threads would cost more.
+
+        A batch that cannot be read is left to the ordinary read.
         """
         found = find()
         batches: list[Batch] = []
@@ -176,9 +175,7 @@ class Search:
     # ---- by value
 
     async def by_value(self, after: Hit | None) -> Hit | None:
-        """Fill the page with what comes behind `after`, in order of value. Returns the hit behind
-        which to go on, None at the end.
-        """
+        """Fill the page in order of value, after the hit `after`; return the next `after`."""
         is_reverse = self._terms.is_descending
         low, high = self._terms.span()
         if after is not None and is_reverse:
@@ -204,7 +201,7 @@ class Search:
         return stop
 
     async def _catch_up(self) -> None:
-        """Wait until little enough is left to be read. Raises NotReady."""
+        """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
         waited_s = 0.0
         while self._end - max(self._covered(), self.stream.log_start_offset) > TAIL_RECORDS_MAX:
             if self._tree is None or waited_s >= TAIL_WAIT_S:
@@ -219,21 +216,17 @@ class Search:
             waited_s += TAIL_LOOK_S
 
     async def _tail(self, start: int, low: bytes, high: bytes) -> list[Hit]:
-        """The hits among the records that the index does not cover."""
+        """Return the hits among the records that the secondary index does not cover."""
         hits: list[Hit] = []
-
-        def take(records: list[StoredRecord]) -> None:
+        at: int | None = start
+        while at is not None:
+            records, at = await self._read_matches(at, self._end)
             for record in records:
                 value = self._find(record)
                 assert value is not None
                 hit = Hit(encode(value), record.offset)
                 if low <= _key(hit) < high:
                     hits.append(hit)
-
-        at: int | None = start
-        while at is not None:
-            records, at = await self._read_matches(at, self._end)
-            take(records)
             if self._left_bytes < -3 * SCAN_BYTES:
                 raise NotReady("the index covers too little yet for an answer in order of value")
         return hits
@@ -241,7 +234,7 @@ class Search:
     # ---- records
 
     async def _take(self, hits: Sequence[Hit], number: int, hit: Hit) -> bool:
-        """Add the record of hit `number` if it is one still; False if the page has no room."""
+        """Add the record of hit `number` if it still matches; False if the page has no room."""
         if self.page.is_full or self._fetched.bytes_left <= 0:
             return False
         record = await self._fetched.get(hits, number, self.page.limit - len(self.page.records))
@@ -267,7 +260,7 @@ class Search:
         return None
 
     async def _scan_down(self, start: int, end: int) -> int | None:
-        """Read from `end` down to `start`. Returns below which offset to go on, None at `start`."""
+        """Scan from `end` down to `start`; return the next end, None at `start`."""
         count = self.stream.next_offset - self.stream.log_start_offset
         descent = Descent(self._read, end, self.stream.segments.size_bytes / max(1, count))
         while descent.at > start:
@@ -288,7 +281,7 @@ class Search:
         return None
 
     async def _read_matches(self, start: int, end: int) -> Part:
-        """The matches among the next records from `start` on; where to go on, None at `end`."""
+        """Return the matches among the next records from `start` on, and where to go on."""
         if start >= end:
             return Part([], None)
         try:
@@ -317,7 +310,7 @@ class Search:
     # ---- filters
 
     async def skip_up(self, start: int) -> int:
-        """The first offset from `start` on whose segment may hold a match."""
+        """Return the first offset from `start` on whose segment may hold a match."""
         at = start
         while (rows := self._filtered(at, is_down=False)) and rows[0][0] <= at:
             skipped = await self._judge(rows)
@@ -329,9 +322,7 @@ class Search:
         return at
 
     async def skip_down(self, start: int, top: int) -> tuple[int, int]:
-        """The last offset below `top` whose segment may hold a match, plus one, and where that
-        segment begins.
-        """
+        """Return end (at most `top`) and base offset of the next segment down that may match."""
         while top > start and (rows := self._filtered(top, is_down=True)) and rows[0][1] >= top:
             skipped = await self._judge(rows)
             if not skipped:
@@ -344,7 +335,7 @@ class Search:
         return top, self.stream.segments.base_of(top - 1)
 
     def _filtered(self, at: int, *, is_down: bool) -> list[tuple[int, int]]:
-        """Segments in a row that have a filter, beginning with the one at `at` (below it)."""
+        """Return the ranges of consecutive segments with filters, from `at` up or down."""
         content = self._filters
         point = self._terms.point
         if content is None or content.ends is None or point is None:
@@ -359,15 +350,15 @@ class Search:
         return rows
 
     async def _judge(self, rows: list[tuple[int, int]]) -> int:
-        """How many of the segments, from the first on, certainly have no match."""
+        """Return how many of the segments, from the first on, certainly have no match."""
         content, point = self._filters, self._terms.point
         assert content is not None
         assert point is not None
-        place = content.place
+        ref = content.ref
 
         def job() -> tuple[int, int | None]:
             for number, (base_offset, end_offset) in enumerate(rows):
-                found = self._files.filter_of(place, base_offset, end_offset)
+                found = self._files.filter_of(ref, base_offset, end_offset)
                 if found is None or point in found:
                     return number, base_offset if found is None else None
             return len(rows), None

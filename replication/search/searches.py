@@ -1,4 +1,4 @@
-"""Searches and look-ups of keys on one node: which index, which filters, which cursor."""
+"""Searches and key look-ups on one node: the choice of secondary index, filters and cursor."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from .search import Search
 from .terms import Asked, Terms
 
 NEWEST_S: Final = 10.0
-"""Longest look for a key without an index on keys."""
+"""Time that a look-up of a key without a secondary index may take."""
 _KEYS: Final = source_of(KEY)
 _BTREE_KEY: Final = (BTREE, KEY)
 
@@ -45,7 +45,7 @@ class Searches:
         cursor: str | None,
         applied_index: int,
     ) -> tuple[list[StoredRecord], str | None]:
-        """One page of the records that the index finds, and the cursor of the next.
+        """Return one page of the records that `index` finds, and the cursor of the next.
 
         Raises UnknownIndex, UnknownStream, BadSearch, NotReady.
         """
@@ -70,11 +70,11 @@ class Searches:
         return search.page.records, next_cursor
 
     async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
-        """The newest record of the key, at or below offset `as_of`.
+        """Return the newest record of the key, at or below offset `as_of`.
 
-        A tombstone counts as none: it is there only until compaction removes it. Raises UnknownKey,
-        OffsetTrimmed if everything up to `as_of` was, NotReady if there is no index and it took too
-        long: then filters are being built that make the next look shorter.
+        A tombstone counts as none: the answer must not depend on when compaction removes it. Raises
+        UnknownKey; OffsetTrimmed if everything up to `as_of` was; NotReady if a scan took too long:
+        filters are then being built that make the next one shorter.
         """
         if as_of is not None and as_of < stream.log_start_offset:
             raise OffsetTrimmed(
@@ -96,13 +96,13 @@ class Searches:
         raise UnknownKey("no record has this key")
 
     async def skip_absent(self, stream: Stream, key: bytes, offset: int) -> int:
-        """The first offset from `offset` on that may have a record of the key, by the filters."""
+        """Return the first offset from `offset` on that the key's filters do not rule out."""
         if not stream.log_start_offset <= offset < stream.next_offset:
             return offset
         return await self._for_key(stream, key, tree=None).skip_up(offset)
 
     async def first_broken(self, stream: Stream, condition: NoRecord) -> int | None:
-        """The offset of the first record that breaks the condition, None if it holds.
+        """Return the offset of the first record that breaks the condition; None if it holds.
 
         Raises UnknownIndex, BadSearch, OffsetTrimmed if records that it speaks of are gone.
         """
@@ -121,7 +121,7 @@ class Searches:
         return None
 
     def accepts(self, stream: Stream, condition: NoRecord) -> Callable[[StoredRecord], bool]:
-        """Whether a record is one that the condition speaks of. UnknownIndex, BadSearch."""
+        """Return a test for the records that the condition is about. UnknownIndex, BadSearch."""
         source, terms = self._asked_by(stream, condition)
 
         def accept(record: StoredRecord) -> bool:
@@ -163,9 +163,7 @@ class Searches:
     async def skip_absent_down(
         self, stream: Stream, key: bytes, start: int, top: int
     ) -> tuple[int, int]:
-        """The end, at most `top`, of the next segment below that may have a record of the key above
-        `start`, and where that segment begins.
-        """
+        """Return `Search.skip_down` for the key: the next segment down that may have it."""
         if not stream.log_start_offset <= start < top <= stream.next_offset:
             return top, start
         return await self._for_key(stream, key, tree=None).skip_down(start, top)
@@ -185,7 +183,7 @@ class Searches:
         )
 
     def _key_index(self, stream: Stream) -> IndexDefinition | None:
-        """A btree index on key, the one that has caught up best if there are several."""
+        """Return the stream's btree index on key; of several, the one that covers most."""
         found = [index for index in stream.indexes.values() if (index.kind, index.on) == _BTREE_KEY]
         return max(found, key=lambda index: self._through(stream, index), default=None)
 
@@ -194,7 +192,7 @@ class Searches:
         return tree.through if tree is not None and tree.tree is not None else -1
 
     def _key_filters(self, stream: Stream) -> FilterContent | None:
-        """Those of a bloom index on key, or its own; a stream of one segment needs none."""
+        """Return a bloom index on key, else the key filters; one segment alone needs none."""
         if len(stream.segments) < 2:
             return None
         for index in stream.indexes.values():
@@ -205,7 +203,7 @@ class Searches:
 
 
 def _definition(stream: Stream, index: str) -> IndexDefinition:
-    """Raises UnknownIndex."""
+    """Return a secondary index's definition. Raises UnknownIndex."""
     definition = stream.indexes.get(index)
     if definition is None:
         raise unknown_index(stream.name, index)

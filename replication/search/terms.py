@@ -1,4 +1,4 @@
-"""What a search asks for: a value, or a range of values, of a record's source."""
+"""The terms of a search: a value, or a range of values, of a record's source."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ _TYPES: Final = {
     TEXT: "text",
 }
 _LAST: Final = b"\xff" * 9
-"""Behind every offset."""
+"""A suffix that sorts after every offset."""
 
 
 @dataclass(frozen=True, slots=True)
 class Asked:
-    """What a client asks for: `eq`, or `prefix`, or a range by `ge`, `lt` or both."""
+    """A client's search: `eq`, or `prefix`, or a range by `ge`, `lt` or both."""
 
     eq: bytes | None = None
     ge: bytes | None = None
@@ -50,7 +50,7 @@ class Asked:
     """Type of `eq`, `ge` and `lt`."""
 
     def digest(self) -> bytes:
-        """Tells a cursor of this search from those of others."""
+        """Return the digest that tells a cursor of this search from those of others."""
         type_ = () if self.type == "auto" else (self.type,)  # as older nodes have it
         return xxh3_64_digest(
             msgspec.msgpack.encode(
@@ -60,14 +60,14 @@ class Asked:
 
 
 class Terms:
-    """`asked`, as values of a source."""
+    """A client's search, parsed into values of a source."""
 
     def __init__(self, asked: Asked, source: Source) -> None:
-        """Raises BadSearch."""
+        """Parse `asked`. Raises BadSearch."""
         _check(asked)
         self.is_descending = asked.is_descending
         self.point: bytes | None = None
-        """The value of `eq`, as an index has it; None for a range."""
+        """The value of `eq`, encoded as in a secondary index; None for a range."""
         self.needle: bytes | None = None
         """Bytes that every batch with a match has in it."""
         parse = _parser(asked.type, source)
@@ -89,7 +89,7 @@ class Terms:
         return {name: _TYPES[value.rank] for name, value in given.items() if value is not None}
 
     def span(self) -> tuple[bytes, bytes]:
-        """Keys of a tree in `[low, high)` are all that may be accepted."""
+        """Return the range `[low, high)` of tree keys that may be accepted."""
         return self._low, self._high
 
     def _span(self) -> tuple[bytes, bytes]:
@@ -105,7 +105,7 @@ class Terms:
         return low, high + _LAST if is_cut(self._lt) else high
 
     def accept(self, value: Value) -> bool:
-        """Is a record with this value one that is asked for?"""
+        """Return whether a record with this value matches."""
         if self._eq is not None:
             return value == self._eq
         if self._prefix is not None:
@@ -117,7 +117,7 @@ class Terms:
 
 
 def _parser(type_: TermType, source: Source) -> Callable[[bytes], Value]:
-    """Return what makes a value of a term."""
+    """Return the function that parses a term into a value."""
     if type_ == "auto":
         return source.parse
     if type_ == "text":
@@ -152,6 +152,6 @@ def _rank(value: Value | None) -> int:
 
 
 def _behind(low: bytes) -> bytes:
-    """The smallest bytes above all that begin with `low`."""
+    """Return the smallest bytes above all that begin with `low`."""
     kept = low.rstrip(b"\xff")
     return kept[:-1] + bytes([kept[-1] + 1])

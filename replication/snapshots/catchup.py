@@ -1,4 +1,4 @@
-"""Fetches a snapshot from the leader when this node is too far behind for the log.
+"""Catch-up: fetches a snapshot from the leader when this node is too far behind for the log.
 
 A few pieces are asked for at a time, and no faster than the settings allow, so that the leader's
 other work and this connection's heartbeats come in between. Pieces fetched before an interruption
@@ -29,11 +29,11 @@ PIECES_UNDER_WAY = 8
 UNSYNCED_BYTES_MAX = 1 << 20
 """The longest write of any version, which is what a process may have left unsynced."""
 PACE_SLACK_S = 0.02
-"""Time in which nothing could be asked for is made up for, up to this much."""
+"""Idle time that the pace makes up for, at most."""
 
 
 class Ask(NamedTuple):
-    """Which bytes to ask the leader for: of a segment, or without a stream of its checkpoint."""
+    """A range of bytes to ask the leader for: of a segment or, without a stream, its checkpoint."""
 
     stream_id: int | None
     base_offset: int
@@ -43,7 +43,7 @@ class Ask(NamedTuple):
 
 
 Write: TypeAlias = Callable[[int, bytes], None]
-"""Write bytes that begin at a position."""
+"""Writes bytes at a position."""
 
 
 class Catchup:
@@ -56,10 +56,7 @@ class Catchup:
         on_fetched: Callable[[], None],
         bytes_per_s: int,
     ) -> None:
-        """`on_fetched`: a snapshot is complete, this node has to open its folder anew.
-
-        `bytes_per_s`: no more is asked for.
-        """
+        """`on_fetched` is called when a snapshot is complete: the folder has to be reopened."""
         self._staging = staging
         self._stream_files = stream_files
         self._jobs = jobs
@@ -72,11 +69,11 @@ class Catchup:
 
     @property
     def index(self) -> int | None:
-        """What the snapshot being fetched covers; None if none is."""
+        """Raft index of the snapshot being fetched; None if none is."""
         return self._offer.index if self._offer is not None and self._fetcher.is_busy else None
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
-        """The leader has a snapshot for this node; it says so again with every heartbeat."""
+        """Begin to fetch the offered snapshot, or ask again; offers come with each heartbeat."""
         known = self._offer
         same = known is not None and (known.index, known.size) == (offer.index, offer.size)
         if self._fetcher.is_busy and leader == self._leader and same:
@@ -87,7 +84,7 @@ class Catchup:
         self._fetcher.begin(self._fetch(offer))
 
     def cancel(self) -> None:
-        """Stop fetching: the leader's log has what this node lacks after all."""
+        """Stop fetching: the leader's log can serve this node after all."""
         self._fetcher.give_up()
         self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
@@ -117,7 +114,7 @@ class Catchup:
         self._on_fetched()
 
     def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
-        """Ask for all of it, a few pieces at a time, and have them written in turn."""
+        """Ask for all ranges, a few at a time, and have them written in order."""
         under_way: deque[tuple[Write, Ask, Asked]] = deque()
         for write, ask in wanted:
             if len(under_way) == PIECES_UNDER_WAY:
@@ -129,7 +126,7 @@ class Catchup:
             yield from _written(*under_way.popleft())
 
     def _compare(self) -> tuple[dict[int, LogState], dict[int, Held]]:
-        """What the snapshot lists, and what is here (durable from now on). Raises BadSnapshot."""
+        """Return the snapshot's logs and this node's own, now durable. Raises BadSnapshot."""
         try:
             wanted = log_states(self._staging.checkpoint_sections())
         except BadCheckpoint as error:
@@ -159,7 +156,7 @@ def _written(write: Write, ask: Ask, asked: Asked) -> Steps:
 
 
 def _unless_bad(job: DiskJob) -> Generator[DiskJob, Any, Any]:
-    """Have a job done that raises BadSnapshot; if it does, the next offer begins anew."""
+    """Run a disk job; on BadSnapshot give up, so that the next offer begins anew."""
 
     def judged() -> Any:
         try:

@@ -1,6 +1,4 @@
-"""Says when snapshots are sent and fetched: as Raft's core finds followers too far behind, or this
-node is offered one.
-"""
+"""The snapshot exchange: connects Raft's core with the sending and fetching of snapshots."""
 
 from __future__ import annotations
 
@@ -50,16 +48,16 @@ class SnapshotExchange:
 
     @property
     def pinned_index(self) -> int | None:
-        """What the snapshot covers that others fetch from here; None if nobody does."""
+        """Raft index of the snapshot that others fetch from here; None if nobody does."""
         return self._source.pinned.index if self._source.pinned is not None else None
 
     @property
     def fetching_index(self) -> int | None:
-        """What the snapshot covers that is being fetched; None if none is."""
+        """Raft index of the snapshot being fetched; None if none is."""
         return self._catchup.index
 
     def poll(self) -> None:
-        """Called now and then."""
+        """Pin a snapshot for the core to offer, and act on an offer that it has received."""
         core, source, catchup = self._core, self._source, self._catchup
         if core.needs_snapshot:
             core.needs_snapshot = False

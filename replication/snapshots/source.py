@@ -1,7 +1,7 @@
-"""Sends this node's newest checkpoint, and the segments it names, to who is too far behind.
+"""The snapshot source: serves the newest checkpoint and its segments to a lagging follower.
 
 The checkpoint file is kept open while somebody fetches, so that a newer one may take its name, and
-the log keeps everything behind it. Segments only grow; one that was trimmed meanwhile makes the
+the log keeps everything after it. Segments only grow; one that was trimmed meanwhile makes the
 follower begin again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the
 follower asks again. A damaged segment that compaction has replaced is not repaired: a new
 checkpoint names what is in its place.
@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from concurrent.futures import Future
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, TypeAlias
@@ -31,14 +32,14 @@ from ..state.sections import meta_of
 logger = logging.getLogger(__name__)
 
 IDLE_S = 30.0
-"""A snapshot that nobody read from so long is given up."""
+"""Time without a read after which a pinned snapshot is released."""
 PIECE_BYTES_MAX = 4 << 20
 _SCAN_BYTES = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Pinned:
-    """A checkpoint somebody fetches."""
+    """A checkpoint that is kept open for a follower to fetch."""
 
     index: int
     term: int
@@ -47,21 +48,21 @@ class Pinned:
 
 
 class Rotten(NamedTuple):
-    """What was to be sent is damaged."""
+    """The answer for bytes that are damaged."""
 
     stream_id: int
     damage: DamagedBatch
 
 
 class Outdated(NamedTuple):
-    """What was to be sent is damaged, and only this checkpoint still names it: it was compacted."""
+    """The answer for a damaged segment that compaction replaced: only the checkpoint names it."""
 
 
 SegmentBytes: TypeAlias = bytes | Rotten | Outdated | None
 
 
 class SegmentSource:
-    """The bytes of segments, for who copies files. Everything blocks, on the streams thread."""
+    """The bytes of segments, for snapshots and backups. Blocks, on the streams thread."""
 
     def __init__(self, files: FileSystem, folder: DataFolder, stream_files: StreamFiles) -> None:
         self._files = files
@@ -69,7 +70,7 @@ class SegmentSource:
         self._stream_files = stream_files
 
     def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
-        """Bytes of a segment, checked; None if it is gone, or ends there."""
+        """Return verified bytes of a segment; None if it is gone, or ends there."""
         path = store_path(self._folder.stream_folder(stream_id), *name)
         if not self._files.exists(path):
             return None
@@ -82,14 +83,11 @@ class SegmentSource:
         )
         if position == 0 and not is_current and not self._is_sound(path):
             return Outdated()
-        segment = self._files.open(path)
-        try:
+        with closing(self._files.open(path)) as segment:
             return segment.read_at(position, length) or None
-        finally:
-            segment.close()
 
     def _is_sound(self, path: str) -> bool:
-        """Read a whole segment: nothing else looks at one that was replaced."""
+        """Return whether a whole segment reads well: nothing else checks a replaced one."""
         store = Store.open(self._files, path, is_durable=True)
         try:
             for _ in store.scan(0, _SCAN_BYTES):
@@ -111,11 +109,7 @@ class SnapshotSource:
         on_damaged: Callable[[], None],
         on_rotten: Callable[[int, DamagedBatch], None],
     ) -> None:
-        """`on_damaged`: the checkpoint, or what it names, cannot be read any more; another one is
-        wanted.
-
-        `on_rotten`: a stream's segment is damaged; it has to be repaired.
-        """
+        """`on_damaged` asks for a new checkpoint, `on_rotten` for the repair of a segment."""
         self.pinned: Pinned | None = None
         self._files = files
         self._folder = folder
@@ -127,7 +121,7 @@ class SnapshotSource:
         self._read_at = 0.0
 
     def want(self) -> None:
-        """Some follower needs a snapshot: pin the newest, if none is pinned."""
+        """Pin the newest checkpoint for a follower, unless one is pinned."""
         if self.pinned is None and not self._opening:
             self._opening = True
             self._read_at = clock.now()
@@ -150,7 +144,7 @@ class SnapshotSource:
             self._on_damaged()
 
     def poll(self) -> None:
-        """Called now and then: give up what nobody reads."""
+        """Release the snapshot if nobody has read it for `IDLE_S`."""
         if self.pinned is not None and clock.now() - self._read_at > IDLE_S:
             self.release()
 
@@ -159,14 +153,8 @@ class SnapshotSource:
             file, self.pinned = self.pinned.file, None
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
-    def serve(
-        self,
-        request: SnapshotRead,
-        answer: Callable[[bytes | None], None],
-    ) -> None:
-        """Answer with the bytes asked for, None if the snapshot is gone; no answer if they are
-        damaged.
-        """
+    def serve(self, request: SnapshotRead, answer: Callable[[bytes | None], None]) -> None:
+        """Answer with the bytes, or None if the snapshot is gone; damage gets no answer."""
         pinned = self.pinned
         if pinned is None or request.index != pinned.index:
             answer(None)
@@ -182,11 +170,7 @@ class SnapshotSource:
         name = SegmentName(request.base_offset, request.generation)
         return self._segments.read(request.stream_id, name, request.position, length)
 
-    def _served(
-        self,
-        answer: Callable[[bytes | None], None],
-        done: Future[SegmentBytes],
-    ) -> None:
+    def _served(self, answer: Callable[[bytes | None], None], done: Future[SegmentBytes]) -> None:
         data = done.result()
         if isinstance(data, Outdated):
             self._on_damaged()

@@ -1,4 +1,4 @@
-"""Keeps what was fetched of a snapshot, verifies it, and puts it in place by one rename.
+"""Staging: keeps the fetched parts of a snapshot, verifies them, and commits by one rename.
 
 A node that is too far behind for the log gets another node's checkpoint and the bytes of the
 streams' segments that it lacks; replicas are equal byte for byte, so what it has it keeps.
@@ -19,6 +19,7 @@ such a move is one step after a power loss, file systems differ.
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from ...storage.batches.batch import CHAIN_START
@@ -30,7 +31,7 @@ from ...storage.log.log import LogState
 from ...storage.log.state import Compacted
 from ...storage.segments.names import SegmentName, parse_stem, stem, store_path
 from ...storage.segments.store import Store
-from ..disk.held import Held, _sizes
+from ..disk.held import Held, segment_sizes
 
 FETCHING = ".fetching"
 FETCHED = ".fetched"
@@ -48,7 +49,7 @@ class Piece:
     end: int
     generation: int = 0
     seam: Compacted | None = None
-    """Of a segment that compaction made."""
+    """Digests at the end of a segment that compaction made; None for any other."""
 
     @property
     def name(self) -> str:
@@ -56,11 +57,11 @@ class Piece:
 
 
 class BadSnapshot(StorageError):
-    """What was fetched is not what the checkpoint says, or does not continue what is here."""
+    """The fetched bytes do not match the checkpoint, or do not continue this node's own."""
 
 
 class Staging:
-    """What was fetched so far. Everything blocks and runs on the streams thread."""
+    """The parts fetched so far. Everything blocks and runs on the streams thread."""
 
     def __init__(self, files: FileSystem, folder: DataFolder) -> None:
         self._files = files
@@ -68,7 +69,7 @@ class Staging:
         self._fetching = checkpoint.path_in(folder.path) + FETCHING
         self._fetched = checkpoint.path_in(folder.path) + FETCHED
         self._sure: set[str] = set()
-        """Pieces of which this process knows that they are durable, as far as they go."""
+        """Paths of the pieces that this process knows to be durable, as far as they go."""
 
     def begin(self) -> None:
         """Make room for another node's checkpoint; pieces fetched before are kept."""
@@ -83,7 +84,7 @@ class Staging:
         self._write(self._fetching, position, data)
 
     def checkpoint_sections(self) -> list[bytes]:
-        """The sections fetched; raises BadSnapshot."""
+        """Return the fetched checkpoint's sections. Raises BadSnapshot."""
         try:
             return checkpoint.read(self._files, self._fetching)
         except (Damaged, FileNotFoundError) as error:
@@ -93,37 +94,29 @@ class Staging:
         return f"{self._folder.stream_folder(piece.stream_id)}/{piece.name}"
 
     def staged_bytes(self, piece: Piece) -> int:
-        """How much of `piece` is here from an earlier attempt."""
+        """Return the bytes of `piece` that are here from an earlier attempt."""
         path = self._path(piece)
         if not self._files.exists(path):
             return 0
-        file = self._files.open(path)
-        try:
+        with closing(self._files.open(path)) as file:
             return min(file.size(), piece.end - piece.start)
-        finally:
-            file.close()
 
     def doubtful(self) -> list[str]:
-        """The pieces here that an earlier process has written: `settle` them before anything is
-        written behind them.
-        """
+        """Return the pieces of an earlier process: `settle` each before writing on in it."""
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
 
     def settle(self, path: str, length: int) -> None:
-        """Make a piece of an earlier process durable, which wrote up to `length` bytes at a time.
+        """Make durable a piece of an earlier process, which wrote up to `length` bytes at a time.
 
-        Its last write it may have been unable to sync: that is written again. All before that was
+        The fsync of its last write may have failed, so that is written again. All before it was
         synced, or the process would have written no more.
         """
         if not self._files.exists(path):
             return  # it was discarded
-        file = self._files.open(path)
-        try:
+        with closing(self._files.open(path)) as file:
             size = file.size()
             write_again(file, max(0, size - length), size)
             file.sync()
-        finally:
-            file.close()
         self._sure.add(path)
 
     def write_piece(self, piece: Piece, position: int, data: bytes) -> None:
@@ -138,13 +131,10 @@ class Staging:
         self._sure.add(path)
 
     def _write(self, path: str, position: int, data: bytes, *, syncs: bool = False) -> None:
-        file = self._files.open(path, create=not self._files.exists(path))
-        try:
+        with closing(self._files.open(path, create=not self._files.exists(path))) as file:
             file.write_at(position, [data])
             if syncs:
                 file.sync()
-        finally:
-            file.close()
 
     def discard(self) -> None:
         """Forget everything fetched."""
@@ -166,14 +156,13 @@ class Staging:
         for stream_id in {piece.stream_id for piece in pieces}:
             self._files.sync_folder(self._folder.stream_folder(stream_id))
         self._files.sync_folder(self._folder.streams_folder)
-        self._sync(self._fetching)
+        with closing(self._files.open(self._fetching)) as file:
+            file.sync()
         self._files.rename(self._fetching, self._fetched)
         self._files.sync_folder(self._folder.path)
 
     def _remove_others(self, pieces: Sequence[Piece]) -> None:
-        """Remove what an earlier fetch left and this one does not want: it is not verified, and
-        would take the place of what is here.
-        """
+        """Remove unwanted pieces of an earlier fetch: unverified, they would be installed too."""
         wanted = {self._path(piece) for piece in pieces}
         for path in _pieces(self._files, self._folder):
             if path not in wanted:
@@ -191,7 +180,7 @@ class Staging:
             chain, due = self._verify_piece(piece, chain, due)
 
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
-        """Returns what the batch behind has to carry, and its offset."""
+        """Verify a piece, and return the chain digest and offset of the batch after it."""
         path = self._path(piece)
         assert path in self._sure, "nobody has settled it"
         store = Store.open(self._files, path, is_durable=True)
@@ -219,25 +208,18 @@ class Staging:
             raise BadSnapshot(f"{path}: not what compaction made")
         return piece.seam.bridge, due
 
-    def _sync(self, path: str) -> None:
-        file = self._files.open(path)
-        try:
-            file.sync()
-        finally:
-            file.close()
-
 
 def plan(wanted: Mapping[int, LogState], held: Mapping[int, Held]) -> list[Piece]:
-    """What has to be fetched so that the streams' segments are as `wanted` lists them.
+    """Return the pieces to fetch so that the streams' segments are as `wanted` lists them.
 
-    Of a segment that compaction made here and not there, or there and not here, nothing is kept.
+    Nothing is kept of a segment that only one of the two nodes has compacted.
     """
     pieces = []
     for stream_id, state in sorted(wanted.items()):
-        here = _sizes(held[stream_id].state) if stream_id in held else {}
+        here = segment_sizes(held[stream_id].state) if stream_id in held else {}
         newest = max(here, default=None)
         seams = {each.base_offset: each for each in state.compacted}
-        for name, size in _sizes(state).items():
+        for name, size in segment_sizes(state).items():
             start = here.get(name, 0)
             if start > size or (start < size and name != newest):
                 start = 0
@@ -249,7 +231,7 @@ def plan(wanted: Mapping[int, LogState], held: Mapping[int, Held]) -> list[Piece
 
 
 def _joint(piece: Piece, held: Held | None) -> tuple[bytes | None, int]:
-    """What a stream's piece behind none, or behind kept segments, has to follow: digest, offset."""
+    """Return the chain digest and offset at which a piece that follows no other has to begin."""
     if held is not None and piece.start:
         return held.newest, held.state.log_end_offset
     if held is not None and piece.base_offset in held.links:
@@ -260,7 +242,7 @@ def _joint(piece: Piece, held: Held | None) -> tuple[bytes | None, int]:
 
 
 def is_fetching(files: FileSystem, folder: DataFolder) -> bool:
-    """Was a fetch interrupted, whose pieces are of use when it goes on?"""
+    """Return whether a fetch was interrupted, whose pieces are of use when it goes on."""
     return files.exists(checkpoint.path_in(folder.path) + FETCHING)
 
 
@@ -270,9 +252,9 @@ def finish_install(files: FileSystem, folder: DataFolder) -> None:
     if not files.exists(fetched):
         return
     for path in _pieces(files, folder):
-        _place(files, path)
+        _install_piece(files, path)
     for stream in files.listdir(folder.streams_folder):
-        # Also what a start before this one, cut short, has put in its place.
+        # Also for pieces that an interrupted start has installed already.
         files.sync_folder(f"{folder.streams_folder}/{stream}")
     files.rename(fetched, checkpoint.path_in(folder.path))
     files.sync_folder(folder.path)
@@ -286,18 +268,18 @@ def _pieces(files: FileSystem, folder: DataFolder) -> Iterator[str]:
                 yield f"{path}/{name}"
 
 
-def piece_place(name: str) -> tuple[SegmentName, int]:
-    """The segment, and where in it the piece with that name begins."""
+def parse_piece_name(name: str) -> tuple[SegmentName, int]:
+    """Return the segment of the piece with this file name, and the piece's position in it."""
     segment, _, start = name.removesuffix(PIECE_SUFFIX).rpartition("-")
     parsed = parse_stem(segment)
     assert parsed is not None, f"a piece without a segment: {name}"
     return parsed, int(start)
 
 
-def _place(files: FileSystem, path: str) -> None:
+def _install_piece(files: FileSystem, path: str) -> None:
     """Make a piece part of its segment; may be repeated after a crash."""
     stream_folder, _, name = path.rpartition("/")
-    segment, start = piece_place(name)
+    segment, start = parse_piece_name(name)
     target = store_path(stream_folder, *segment)
     if start == 0:
         files.rename(path, target)

@@ -1,12 +1,12 @@
-"""What a Raft entry asks the state machine to do.
+"""The commands that a Raft entry carries to the state machine.
 
 An entry's payload, after its type byte, is a msgpack array of commands; each command is a tagged
 array. Fields may be added at the end with a default, so that a newer node reads older entries; tags
 are never reused.
 
 Everything apply decides by is in here; apply never looks at a clock of its own. `timestamp` is the
-wall clock in ms as the proposing leader knew it: appends are stamped with it. How much time has
-passed says `Tick`.
+wall clock in ms as the proposing leader knew it: appends are stamped with it. `Tick` says how much
+time has passed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _Body: TypeAlias = Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)]
 _Count: TypeAlias = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 _Epoch: TypeAlias = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 _Codec: TypeAlias = Annotated[int, Meta(ge=0, le=2**8 - 1)]
-"""As wide as their fields in a batch: what is decoded can be applied."""
+"""Bounded like their fields in a batch, so that whatever decodes can be applied."""
 
 
 _Partitions: TypeAlias = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
@@ -51,16 +51,16 @@ class AppendBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     max_timestamp: Timestamp | None
     if_offset: int | None
     producer: tuple[Number, _Epoch, Number] | None
-    """id, epoch, sequence."""
+    """The producer's id, epoch and sequence."""
     key: str | None
     """Idempotency key."""
     digest: bytes
-    """Of the body before it was compressed: tells a repeat from another batch under the same key or
-    sequence, through whichever node it comes.
+    """Digest of the uncompressed body: it tells a repeat from another batch under the same key or
+    sequence, however the node that it comes through compresses.
     """
     codec: _Codec = CODEC_NONE
     keyless: Number = 0
-    """Records without a key, which a compacted stream does not take."""
+    """Number of records without a key, which a compacted stream does not take."""
 
 
 class CreateStream(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -68,7 +68,7 @@ class CreateStream(msgspec.Struct, frozen=True, array_like=True, tag=2):
     config: dict[str, int | str | bool]
     timestamp: Timestamp
     partitions: _Partitions | None = None
-    """None: one, or as many as there are. Proposed from feature level 5 on."""
+    """Number of partitions; None is one, or as many as exist. From feature level 5 on."""
 
 
 class DeleteStream(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -80,7 +80,7 @@ class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):
     name: str | None
     timestamp: Timestamp
     held: _Holder | None = None
-    """Only whoever has this id and epoch gets the next one. Proposed from feature level 5 on."""
+    """Id and epoch that the producer must still hold to get the next. From feature level 5 on."""
 
 
 class InitCluster(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -95,7 +95,7 @@ class TrimStream(msgspec.Struct, frozen=True, array_like=True, tag=6):
     before: int
     timestamp: Timestamp
     stream_id: int | None = None
-    """Trim only this one, not a later stream of the same name."""
+    """Number of the stream meant, lest a later one of the same name be trimmed."""
 
 
 class AlterStream(msgspec.Struct, frozen=True, array_like=True, tag=7):
@@ -112,13 +112,13 @@ class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
     lease: Number | None
     timestamp: Timestamp
     stream_id: Number | None = None
-    """Only for this one, not a later stream of the same name. Proposed from feature level 2 on."""
+    """Number of the stream meant, not a later one of the same name. From feature level 2 on."""
     metadata: str = ""
-    """What the consumer wants to find with it. Proposed from feature level 5 on, as is the next."""
+    """The consumer's own text, kept with the offset. From feature level 5 on, as the next two."""
     leader_epoch: _Epoch | None = None
     """Term of the record before the offset, if the consumer says it."""
     may_be_ahead: bool = False
-    """Of the stream's end."""
+    """True if the offset may lie beyond the stream's end."""
 
 
 class AcquireLease(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -147,24 +147,24 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Transact(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """All of it or nothing: the appends in their order, then the commits, then the jobs."""
+    """A transaction, all or nothing: the appends in their order, then commits, then jobs."""
 
     appends: list[AppendBatch]
-    """Without keys of their own."""
+    """The appends, without idempotency keys of their own."""
     commits: list[CommitOffset]
     key: str | None
     """Idempotency key of the whole."""
     digest: bytes
-    """Of what it does, without its conditions: a repeat may come under a newer lease."""
+    """Digest of the effects, without leases and conditions: a repeat may have a newer lease."""
     timestamp: Timestamp
     jobs: list[DoneJobs] = []
-    """Proposed from feature level 4 on."""
+    """Jobs that the transaction finishes. From feature level 4 on."""
     producer: _Holder | None = None
-    """Whose transaction this ends. Proposed from feature level 5 on."""
+    """The producer whose open transaction this commits. From feature level 5 on."""
 
 
 class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
-    """Sealed segments, one behind the other, that become one, and what the leader has made of them.
+    """Consecutive sealed segments that become one, and the leader's result for them.
 
     Every node makes the same of the same segments and bitmap. Size, records and digests are there
     to compare.
@@ -172,17 +172,17 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
 
     inputs: Annotated[list[SegmentName], Meta(min_length=1)]
     end_offset: Number
-    """Where the last of them ends."""
+    """Offset at which the last input ends."""
     bitmap: bytes = msgspec.field(name="mask")  # as dumps name it
-    """Which of their records stay, packed by `storage.compaction.bitmap`."""
+    """Bitmap of kept records, packed by `storage.compaction.bitmap`."""
     size_bytes: Annotated[int, Meta(ge=BATCH_HEADER_SIZE, le=POSITION_MAX)]
     records: Number
     digest: Digest
-    """Of the new segment's last batch."""
+    """Digest of the new segment's last batch."""
     bridge: Digest
-    """What the batch behind the run carries."""
+    """Chain digest that the batch after the run carries."""
     first_offset: Number = 0
-    """Of the first record that stays. 0 if none does, or if an older build does not say."""
+    """Offset of the first kept record; 0 if there is none, or an older build does not say."""
 
     @property
     def base_offset(self) -> int:
@@ -190,27 +190,27 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def generation(self) -> int:
-        """Of the new segment."""
+        """Generation of the new segment."""
         return 1 + max(name.generation for name in self.inputs)
 
     @property
     def name(self) -> SegmentName:
-        """Of the new segment."""
+        """Name of the new segment."""
         return SegmentName(self.base_offset, self.generation)
 
 
 class CompactStream(msgspec.Struct, frozen=True, array_like=True, tag=13):
     name: str
     stream_id: Number
-    """Only this one, not a later stream of the same name."""
+    """Number of the stream meant, not a later one of the same name."""
     run: CompactedRun | None
     cleaned_until: Number
-    """Not 0: the pass has ended, every key is there once below this offset."""
+    """Offset below which each key is there once, if this ends a pass; else 0."""
     timestamp: Timestamp
 
 
 class CreateIndex(msgspec.Struct, frozen=True, array_like=True, tag=14):
-    """Give a stream an index, or one that it has another definition."""
+    """Give a stream a secondary index, or redefine one that it has."""
 
     stream: str
     name: str
@@ -218,7 +218,7 @@ class CreateIndex(msgspec.Struct, frozen=True, array_like=True, tag=14):
     on: str
     timestamp: Timestamp
     replaces: bool = True
-    """Also one of this name on something else. What is False counts from feature level 6 on."""
+    """True to replace one of this name on something else; False counts from feature level 6 on."""
 
 
 class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
@@ -228,21 +228,21 @@ class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """All members know this feature level: it holds for what comes behind this command."""
+    """Raise the feature level for all later commands: every member knows it."""
 
     level: Level
     timestamp: Timestamp
 
 
 class Tick(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """What time it is for all that comes behind this command."""
+    """Set log time for all later commands."""
 
     timestamp: Timestamp
-    """Log time, ms: how much has passed since the last one is what counts."""
+    """Log time, ms; only the difference from the last tick has a meaning."""
 
 
 class CreateToken(msgspec.Struct, frozen=True, array_like=True, tag=18):
-    """Proposed from feature level 3 on, as is `DeleteToken`."""
+    """Add an access token. From feature level 3 on, as is `DeleteToken`."""
 
     token: Token
     timestamp: Timestamp
@@ -258,49 +258,47 @@ class EndSegment(msgspec.Struct, frozen=True, array_like=True, tag=21):
 
     name: str
     stream_id: Number
-    """Only this one, not a later stream of the same name."""
+    """Number of the stream meant, not a later one of the same name."""
     end_offset: Number
     """The stream's next offset when the leader looked."""
     timestamp: Timestamp
 
 
 class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """What the leader has read of a stream, for a group to hand out. Proposed from feature level 4
-    on, as is `WorkJobs`.
-    """
+    """Records that the leader read, for a group's workers. From level 4 on, as is `WorkJobs`."""
 
     group: str
     stream: str
     stream_id: Number
-    """Only this one, not a later stream of the same name."""
+    """Number of the stream meant, not a later one of the same name."""
     start: Number
     end: Number
-    """All records of [start, end) are there."""
+    """End of the range `[start, end)`, all of whose records are listed."""
     records: list[tuple[Number, Number, Number]]
-    """Offset, digest of the key (0: none), and after how many ms somebody may get it."""
+    """Each record's offset, key digest (0: no key), and delay in ms."""
     timestamp: Timestamp
 
 
 class WorkJobs(msgspec.Struct, frozen=True, array_like=True, tag=23):
-    """What a worker has done, and what it wants to do next."""
+    """A worker's report on its jobs, and its request for more."""
 
     group: str
     stream: str
     member: str
-    """A name for people to read."""
+    """The worker's name, for people to read."""
     done: list[LeasedJobs]
     kept: list[LeasedJobs]
-    """It still works at them."""
+    """Jobs that the worker is still at."""
     returned: list[ReturnedJobs]
     take: Number
-    """How many more it wants, at most."""
+    """Number of new jobs wanted, at most."""
     ttl_ms: Number
-    """How long it has them to itself, and those that are kept, from now."""
+    """Time from now for which the worker has the new and the kept jobs to itself."""
     timestamp: Timestamp
     begun: list[LeasedJobs] = []
-    """What it begins now of what it took ahead. Proposed from feature level 6 on, as the next."""
+    """Jobs taken ahead that the worker begins now. From feature level 6 on, as is the next."""
     is_ahead: bool = False
-    """It says later which of those that it wants it begins."""
+    """True if the worker takes the new jobs ahead, and says later which it begins."""
 
 
 class AddPartitions(msgspec.Struct, frozen=True, array_like=True, tag=24):
@@ -308,7 +306,7 @@ class AddPartitions(msgspec.Struct, frozen=True, array_like=True, tag=24):
 
     name: str
     partitions: _Partitions
-    """How many it is to have in all."""
+    """Number of partitions that the stream is to have in all."""
     timestamp: Timestamp
 
 
@@ -321,7 +319,7 @@ class MarkTransaction(msgspec.Struct, frozen=True, array_like=True, tag=25):
 
 
 class ForgetOffset(msgspec.Struct, frozen=True, array_like=True, tag=26):
-    """Forget a group's place in a stream."""
+    """Forget a group's position in a stream."""
 
     group: str
     stream: str
@@ -365,7 +363,7 @@ def encode_commands(commands: list[Command]) -> bytes:
 
 
 def check_readable(command: Command) -> None:
-    """Raises InvalidRequest for what no node could apply: in the log it would stop all of them."""
+    """Raise InvalidRequest for a command that no node could decode: it would stop all of them."""
     try:
         _decoder.decode(_encoder.encode([command]))
     except msgspec.ValidationError as error:
@@ -373,7 +371,7 @@ def check_readable(command: Command) -> None:
 
 
 def decode_commands(payload: memoryview) -> list[Command]:
-    """Raises BadEntry."""
+    """Decode an entry's payload. Raises BadEntry."""
     try:
         return _decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:

@@ -1,4 +1,4 @@
-"""Idempotency keys: what was appended under one already gets the receipt of the first time.
+"""Idempotency keys: an append under a known key gets the first receipt again.
 
 Like that of producers (`producers.py`) this table is part of the replicated state: it changes only
 in apply, expires by log time, and evicts in log order, so every replica remembers and forgets the
@@ -18,19 +18,17 @@ from ..errors import IdempotencyConflict, Refused
 
 
 def body_digest(body: Buffer) -> bytes:
-    """Return what tells the uncompressed `body` of one batch from another's."""
+    """Return the digest that tells a batch's uncompressed `body` from another's."""
     return xxhash.xxh3_128_digest(body)
 
 
 def kafka_digest(count: int) -> bytes:
-    """Return the same of a batch that a Kafka client sent. Kafka tells repeats by their sequence
-    and count alone, and a client may pack the same records in another way.
-    """
+    """Return a Kafka batch's digest, its count: a client may pack the same records differently."""
     return count.to_bytes(16, "big")
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a receipt is made of."""
+    """The facts of an append from which its receipt is made."""
 
     first_offset: int
     count: int
@@ -39,9 +37,9 @@ class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
     index: int
     digest: bytes
     log_time: int = 0
-    """When it was appended. Older builds kept none: 0."""
+    """Log time of the append; 0 in the checkpoints of older builds."""
     epoch: int = 0
-    """The producer's."""
+    """The producer's epoch."""
 
 
 class KeyTable:
@@ -59,7 +57,7 @@ class KeyTable:
 
     @property
     def oldest_at(self) -> int:
-        """Log time at which the oldest of them was used; there is one."""
+        """Log time at which the oldest key was used; the table must not be empty."""
         return next(iter(self._entries.values())).log_time
 
     def resize(self, window_ms: int, entries_max: int, log_time: int) -> None:
@@ -69,7 +67,7 @@ class KeyTable:
         self.window_ms, self.entries_max = window_ms, entries_max
 
     def window_start(self, log_time: int) -> int:
-        """Keys used before this log time may be forgotten, ms since the epoch."""
+        """Return the log time before which keys may have been forgotten."""
         return max(log_time - self.window_ms, self.forgotten_until)
 
     def find(self, key: str, log_time: int) -> Appended | None:
@@ -79,7 +77,7 @@ class KeyTable:
         return known
 
     def repeat(self, key: str, digest: bytes, log_time: int) -> Appended | Refused | None:
-        """The first use of `key`, a refusal if that was another batch, None if there was none."""
+        """Return the first use of `key`, a refusal if that was another batch, or None if new."""
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:
             return IdempotencyConflict(
@@ -99,7 +97,7 @@ class KeyTable:
             entries.popitem(last=False)
 
     def date_back(self, now: int) -> None:
-        """No key was used later than `now`."""
+        """Move all log times that are later than `now` back to it."""
         self.forgotten_until = min(self.forgotten_until, now)
         for key, appended in reversed(self._entries.items()):
             if appended.log_time <= now:

@@ -1,4 +1,4 @@
-"""What apply decides and the disk does later: batches, trims, compactions, whole streams."""
+"""The work that apply leaves for the disk: batches, trims, compactions, whole streams."""
 
 from __future__ import annotations
 
@@ -12,28 +12,29 @@ from .recent import Recent
 from .stream import Stream
 
 PendingRun: TypeAlias = tuple[int, CompactedRun]
-"""The stream's id, and what to do to its files."""
+"""A stream's id, and a compaction that its files have yet to undergo."""
 COMPACTIONS_MAX = 64
-"""With so many runs to be done to the files, apply waits."""
+"""Number of pending compaction runs at which apply pauses."""
 
 
 class Unwritten:
-    """What was applied to one stream and is on its way to its files."""
+    """One stream's applied batches and trims, on their way to its files."""
 
     __slots__ = ("end_offset", "is_emptied", "log_start_offset", "runs", "size_bytes")
 
     def __init__(self) -> None:
         self.runs: list[list[Batch]] = [[]]
-        """The first goes on in the newest segment, each further one begins its own. If the last is
-        empty, its segment is too.
+        """Batches by segment: the first list extends the newest, each other begins its own.
+
+        If the last list is empty, its segment is too.
         """
         self.size_bytes = 0
         self.end_offset: int | None = None
-        """Where the newest batch ends; None without a batch."""
+        """End offset of the newest batch; None without a batch."""
         self.log_start_offset = 0
-        """To be trimmed to, once the batches are written; 0 if there was no trim."""
+        """Offset to trim to once the batches are written; 0 if there was no trim."""
         self.is_emptied = False
-        """If all was trimmed, the newest segment goes too."""
+        """True if all records were trimmed: the newest segment goes too."""
 
     def end_segment(self) -> None:
         self.runs.append([])
@@ -47,7 +48,7 @@ class Unwritten:
 
 
 class FileWork:
-    """The streams, and what waits to be done to their files."""
+    """The streams, and the work that their files are waiting for."""
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         self.streams: dict[str, Stream] = {}
@@ -57,32 +58,32 @@ class FileWork:
         self.unwritten_bytes = 0
         self.created: list[Stream] = []
         self.deleted: list[int] = []
-        """Streams whose files are still there, by id."""
+        """Ids of deleted streams whose files are still there."""
         self.dropped = False
-        """Segments were trimmed away whose files are still there."""
+        """True if trimmed segments' files are still there."""
         self.compactions: deque[PendingRun] = deque()
         """Compactions agreed upon, in their order, that are not yet done to the streams' files."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
     def ready(self) -> bool:
-        """May more be applied, or does too much wait?"""
+        """Return whether more may be applied, or False if too much waits for the disk."""
         is_behind = len(self.compactions) >= COMPACTIONS_MAX
         return self.unwritten_bytes < self._unwritten_bytes_max and not is_behind
 
     def take_unwritten(self) -> dict[int, Unwritten]:
-        """Hand over what waits for the files; `written` counts it off."""
+        """Return and reset the work that waits for the files; `written` counts it off."""
         taken, self.unwritten = dict(self.unwritten), defaultdict(Unwritten)
         return taken
 
     def written(self, taken: dict[int, Unwritten]) -> None:
-        """The streams' files hold these batches."""
+        """Note that the streams' files hold these batches."""
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
             if written.end_offset is not None:
                 self.recent.written(stream_id, written.end_offset)
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
-        """Some of a stream's `compactions` are done. What was trimmed since can leave the files."""
+        """Drop a stream's runs that are `done`, and trim the files that they held on to."""
         left: deque[PendingRun] = deque()
         end_offset = 0
         for of, run in self.compactions:
@@ -114,7 +115,7 @@ class FileWork:
         return True
 
     def _forget_files(self, stream: Stream) -> None:
-        """The stream is deleted: nothing is to be done to its files but remove them."""
+        """Drop a deleted stream's pending work, and have its files removed."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
         self.recent.forget_stream(stream.id)
         self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes

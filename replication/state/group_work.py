@@ -1,4 +1,4 @@
-"""What apply does for groups: offsets, leases, and jobs."""
+"""Apply's handlers for groups: offsets, leases and jobs."""
 
 from __future__ import annotations
 
@@ -24,28 +24,24 @@ from .stream import Stream
 
 
 class GroupWork(FileWork):
-    """The groups, and the time by which they go."""
+    """The groups and producers, and the log time by which they expire."""
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         super().__init__(recent, unwritten_bytes_max)
         self.feature_level = FIRST_LEVEL
-        """What apply may do, and the leader propose (`replication/levels.py`)."""
+        """The level that bounds what apply does and the leader proposes (`levels.py`)."""
         self.log_time = 0
-        """All windows and ages are measured in it, ms. It only passes, as `Tick` tells. At feature
-        level 1: the largest timestamp applied.
-        """
+        """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
         self.groups = GroupTable()
         self.producers = ProducerTable()
         self.changed: set[str] = set()
-        """What grew or went since the engine last woke who waits for it: streams, and the jobs of
-        groups under `jobs_name`.
-        """
+        """Names of streams, and `jobs_name`s, that changed since the engine last woke readers."""
 
     def set_feature_level(self, level: int) -> None:
         self.feature_level = self.groups.feature_level = self.producers.feature_level = level
 
     def _lease_time(self, command: Command) -> int:
-        """What leases are measured by."""
+        """Return the time of `command` by which leases are measured."""
         return command.timestamp if self.feature_level < 2 else self.log_time
 
     def _commit(self, command: CommitOffset, index: int, term: int) -> CommitReceipt | Refused:
@@ -81,7 +77,7 @@ class GroupWork(FileWork):
     # ---- jobs
 
     def _offer_jobs(self, command: OfferJobs, index: int, term: int) -> int | Refused:
-        """How far the group has read the stream."""
+        """Take the offered records in, and return how far the group has read the stream."""
         stream = self.streams.get(command.stream)
         if stream is None:
             return unknown_stream(command.stream)
@@ -131,7 +127,7 @@ class GroupWork(FileWork):
         )
 
     def _finish_jobs(self, parts: list[DoneJobs], timestamp: int) -> None:
-        """Those of a transaction for which there is no refusal."""
+        """Finish the jobs of a transaction that has passed its trial."""
         for part in parts:
             queue = self.groups.jobs.find(part.group, part.stream)
             if queue is not None:
@@ -139,7 +135,7 @@ class GroupWork(FileWork):
                 self._worked(part.group, self.streams[part.stream], queue, timestamp)
 
     def _worked(self, group: str, stream: Stream, queue: JobQueue, timestamp: int) -> None:
-        """Note what became of the queue, and tell workers that wait for records."""
+        """Move the group's offset with its queue, and wake the workers that wait for jobs."""
         queue.look(self.groups.time_ms)
         self.groups.worked(group, stream.name, queue, timestamp)
         if queue.has_news():
@@ -147,5 +143,5 @@ class GroupWork(FileWork):
 
 
 def jobs_name(group: str, stream: str) -> str:
-    """What workers wait for: no stream has such a name."""
+    """Return the name under which a group's workers wait; no stream has such a name."""
     return f"{group}/{stream}"

@@ -1,4 +1,4 @@
-"""Consumer groups: how far each has come in each stream, and who may say so.
+"""Consumer groups: how far each has come in each stream, and the lease to say so.
 
 A *position* is one group's place in one stream: the committed offset and the lease on it. All of it
 is replicated state, changed in apply only.
@@ -42,11 +42,11 @@ from .positions import Copy, Lease, Position, PositionTable, Row
 from .stream import Stream
 
 IN_STREAM_SURE = 1_000
-"""So many positions a stream may have, whatever the others have."""
+"""Positions that a stream may have, however many the others have."""
 
 
 class GroupMeta(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """What the checkpoint keeps beside the positions."""
+    """The groups' clock and lease counter, as a checkpoint keeps them."""
 
     time_ms: Number
     last_timestamp: Timestamp | None
@@ -63,60 +63,58 @@ class GroupTable:
         """The leases' clock: ms since the first entry that concerned groups, as entries told."""
         self._last_timestamp: int | None = None
         self._next_lease = 1
-        self.places = PositionTable()
+        self.position_table = PositionTable()
         self.jobs = JobTable()
-        """Of positions that workers share."""
+        """The job queues of the positions that workers share."""
 
     def __len__(self) -> int:
-        """The number of groups."""
-        return len(self.places.groups())
+        """Return the number of groups."""
+        return len(self.position_table.groups())
 
     def tick(self, timestamp: int) -> None:
-        """An entry that concerns groups is of this log time; at feature level 1: was proposed at
-        `timestamp`.
-        """
+        """Advance the leases' clock to an entry's log time; at feature level 1, its timestamp."""
         if self._last_timestamp is not None:
             passed_ms = max(0, timestamp - self._last_timestamp)
             self.time_ms = min(self.time_ms + passed_ms, NUMBER_MAX)
         self._last_timestamp = timestamp
 
-    # ---- looking
+    # ---- queries
 
     def names(self) -> list[str]:
-        return sorted(self.places.groups())
+        return sorted(self.position_table.groups())
 
     def positions(self, group: str) -> list[tuple[str, Position]]:
-        """The group's streams, by name, with its position in each. Empty: no such group."""
-        return self.places.of(group)
+        """Return the group's position in each stream, by name; empty for an unknown group."""
+        return self.position_table.of(group)
 
     def find(self, group: str, stream: str) -> Position | None:
-        return self.places.find(group, stream)
+        return self.position_table.find(group, stream)
 
     def __contains__(self, group: str) -> bool:
-        return group in self.places.groups()
+        return group in self.position_table.groups()
 
     def left_ms(self, lease: Lease, since_ms: int = 0) -> int:
-        """Until `lease` expires, seen `since_ms` after the newest entry that told the time."""
+        """Return the ms until `lease` expires, seen `since_ms` after the last `tick`."""
         return max(0, lease.expires_at - self.time_ms - since_ms)
 
     def since_ms(self, now: int) -> int:
-        """Time from the newest such entry to `now`."""
+        """Return the ms from the last `tick` to `now`."""
         return 0 if self._last_timestamp is None else max(0, now - self._last_timestamp)
 
     def now(self, log_ms: int) -> int:
-        """The leases' clock at this log time."""
+        """Return the leases' clock at this log time."""
         return self.time_ms + self.since_ms(log_ms)
 
     def lag_max(self, streams: Mapping[str, Stream], now: int) -> int:
-        """The largest lag of any position; 0 if nothing is committed."""
+        """Return the largest lag of any position; 0 if nothing is committed."""
         shared = self.jobs.lags(streams, now)
         lags = (lag for groups in shared.values() for lag in groups.values())
-        return max((self.places.lag_max(streams, shared), *lags))
+        return max((self.position_table.lag_max(streams, shared), *lags))
 
     # ---- commits
 
     def refusal_of(self, commit: CommitOffset, next_offset: int) -> Refused | None:
-        """Why the commit is refused, None if it is not, by a high watermark of `next_offset`."""
+        """Return the commit's refusal, if any, given a high watermark of `next_offset`."""
         known = self.find(commit.group, commit.stream)
         if known is None and (full := self._full(commit.stream)) is not None:
             return full
@@ -129,6 +127,7 @@ class GroupTable:
         if commit.lease is not None:
             if lease is None or lease.id != commit.lease:
                 return self._lost(lease)
+            # An attempt that was given up may arrive late, and must not undo a later commit.
             if position.offset is not None and commit.offset < position.offset:
                 return ConditionFailed(
                     f"under a lease no offset below the committed {position.offset} is taken",
@@ -143,13 +142,13 @@ class GroupTable:
     def commit(self, commit: CommitOffset, stream: Stream, index: int, term: int) -> CommitReceipt:
         """Carry out a commit for which there is no refusal."""
         position = self.find(commit.group, commit.stream) or _NOWHERE
-        # Without a lease it goes over an expired one, whose holder is not to overwrite it.
+        # A commit without a lease ends an expired one, lest its holder overwrite the offset.
         lease = position.lease if commit.lease is not None else None
         self.jobs.forget(commit.group, commit.stream)
         position = Position(
             commit.offset, commit.timestamp, lease, commit.metadata, commit.leader_epoch
         )
-        self.places.put(commit.group, stream.name, position)
+        self.position_table.put(commit.group, stream.name, position)
         return commit_receipt(commit, stream.next_offset, index, term)
 
     # ---- leases
@@ -157,7 +156,7 @@ class GroupTable:
     def acquire(
         self, command: AcquireLease, stream: Stream, index: int, term: int
     ) -> LeaseGrant | Refused:
-        """A lease for `member`: the one it has, for longer, or a new one if nobody holds it."""
+        """Renew the member's lease, or grant it a new one if nobody holds the position."""
         position = self.find(command.group, command.stream)
         if position is None and (full := self._full(command.stream)) is not None:
             return full
@@ -170,10 +169,13 @@ class GroupTable:
         if lease is None or lease.member != command.member:
             lease_id = self.next_lease()
         else:
+            # A renewal keeps its number: else a repeat whose answer was lost would fence itself.
             lease_id = lease.id
         self.jobs.forget(command.group, command.stream)
         lease = Lease(lease_id, command.member, self.time_ms + command.ttl_ms)
-        self.places.put(command.group, stream.name, msgspec.structs.replace(position, lease=lease))
+        self.position_table.put(
+            command.group, stream.name, msgspec.structs.replace(position, lease=lease)
+        )
         return LeaseGrant(
             command.group,
             stream.name,
@@ -188,7 +190,7 @@ class GroupTable:
         )
 
     def release(self, command: ReleaseLease) -> Refused | None:
-        """End a lease. That nobody holds it is no error: a repeat finds it so."""
+        """End a lease. A lease that nobody holds is no error: a repeat finds it so."""
         position = self.find(command.group, command.stream)
         lease = position.lease if position is not None else None
         if position is None or lease is None:
@@ -199,7 +201,7 @@ class GroupTable:
             self._remove(command.group, command.stream)
         else:
             released = msgspec.structs.replace(position, lease=None)
-            self.places.put(command.group, command.stream, released)
+            self.position_table.put(command.group, command.stream, released)
         return None
 
     def next_lease(self) -> int:
@@ -220,7 +222,7 @@ class GroupTable:
     # ---- jobs
 
     def _shared(self, group: str, stream: str) -> LeaseLost | None:
-        """Why nobody can have the whole position: a worker has some of its records."""
+        """Return the refusal of the whole position while a worker has some of its records."""
         queue = self.jobs.find(group, stream)
         held = queue.held(self.time_ms) if queue is not None else None
         if held is None:
@@ -230,7 +232,7 @@ class GroupTable:
         return LeaseLost(detail, member=held.member, expires_in_ms=left_ms)
 
     def queue(self, group: str, stream: Stream) -> JobQueue | Refused:
-        """What workers share of a stream, as of now; it begins where the group has come to."""
+        """Return the group's job queue, up to date; a new one begins at its committed offset."""
         position = self.find(group, stream.name)
         if position is None and (full := self._full(stream.name)) is not None:
             return full
@@ -243,12 +245,12 @@ class GroupTable:
         return queue
 
     def worked(self, group: str, stream: str, queue: JobQueue, timestamp: int) -> None:
-        """Note how far all is done."""
+        """Set the group's offset to the queue's first open job."""
         position = self.find(group, stream)
         if position is None or position.lease is not None or position.offset != queue.done_to:
-            self.places.put(group, stream, Position(queue.done_to, timestamp))
+            self.position_table.put(group, stream, Position(queue.done_to, timestamp))
 
-    # ---- what there is
+    # ---- removal and limits
 
     def delete(self, group: str) -> Refused | None:
         positions = self.positions(group)
@@ -264,7 +266,7 @@ class GroupTable:
         return None
 
     def forget(self, group: str, stream: str) -> Refused | None:
-        """Forget one position. That there is none is no error: a repeat finds it so."""
+        """Forget one position. A missing one is no error: a repeat finds it so."""
         position = self.find(group, stream)
         if position is None:
             return None
@@ -276,31 +278,29 @@ class GroupTable:
         return None
 
     def forget_stream(self, stream: str) -> None:
-        for group in self.places.groups_in(stream):
+        for group in self.position_table.groups_in(stream):
             self._remove(group, stream)
 
     def _remove(self, group: str, stream: str) -> None:
         self.jobs.forget(group, stream)
-        self.places.remove(group, stream)
+        self.position_table.remove(group, stream)
 
     def _full(self, stream: str) -> Refused | None:
-        """Why no other group may begin in the stream. What only held a lease that expired makes
-        room.
-        """
+        """Return the refusal of a new position, after dropping those of only an expired lease."""
         if self._reached(stream) is None:
             return None
-        for group, name, position in self.places.uncommitted():
+        for group, name, position in self.position_table.uncommitted():
             if position.lease is None or not self.left_ms(position.lease):
                 self._remove(group, name)
         return self._reached(stream)
 
     def _reached(self, stream: str) -> Refused | None:
-        level, there = self.feature_level, self.places.count_in(stream)
+        level, there = self.feature_level, self.position_table.count_in(stream)
         if level >= 6 and there >= LIMITS["positions"].most:
             return refusal("positions", level, {"stream": stream})
         if level >= 6 and there < IN_STREAM_SURE:
             return None
-        if self.places.count >= LIMITS["positions_in_all"].most_at(level):
+        if self.position_table.count >= LIMITS["positions_in_all"].most_at(level):
             return refusal("positions_in_all", level, {})
         return None
 
@@ -310,8 +310,8 @@ class GroupTable:
         return GroupMeta(self.time_ms, self._last_timestamp, self._next_lease)
 
     def dump(self) -> Copy:
-        """In an instant, for `rows_of`."""
-        return self.places.dump()
+        """Copy the positions quickly, for `rows_of`."""
+        return self.position_table.dump()
 
     def load_meta(self, meta: GroupMeta) -> None:
         self.time_ms, self._last_timestamp = meta.time_ms, meta.last_timestamp
@@ -319,7 +319,7 @@ class GroupTable:
 
     def load(self, rows: list[Row]) -> None:
         for group, stream, position in rows:
-            self.places.put(group, stream, position)
+            self.position_table.put(group, stream, position)
 
 
 def unknown_group(name: str) -> UnknownGroup:
@@ -338,7 +338,7 @@ def commit_receipt(
 def describe(
     table: GroupTable, group: str, stream: Stream, position: Position | None, now: int, index: int
 ) -> GroupPosition:
-    """`now` and `index`: log time and applied index, as far as this node knows."""
+    """Describe a position as of log time `now` and the applied Raft index `index`."""
     position = position or _NOWHERE
     start = stream.oldest_offset if position.offset is None else position.offset
     lag, jobs = max(0, stream.next_offset - start), None

@@ -1,5 +1,6 @@
-"""Which secondary indexes a stream has: part of the replicated state. What is in them is not; every
-node builds that for itself (`replication/indexes/indexer.py`).
+"""Definitions of secondary indexes, part of the replicated state.
+
+Their contents are not: every node builds those for itself (`replication/indexes/indexer.py`).
 """
 
 from __future__ import annotations
@@ -14,23 +15,24 @@ from ..limits import LIMITS
 BTREE: Final = "btree"
 BLOOM: Final = "bloom"
 INDEXES_MAX: Final = LIMITS["indexes"].most
-"""Of one stream."""
+"""Secondary indexes of one stream, at most."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexDefinition:
     id: Number
-    """Drawn anew whenever the definition changes; never used again."""
+    """A number that is drawn anew whenever the definition changes, and never used again."""
     kind: str
     on: str
-    """As `storage.indexes.values.source_of` takes it; an index on anything else stays empty."""
+    """The value indexed, as `storage.indexes.values.source_of` takes it; else it stays empty."""
 
 
 def refusal_to_replace(
     stream: str, name: str, known: IndexDefinition | None, on: str
 ) -> InvalidRequest | None:
-    """Return the refusal of an index on `on` under the name of the `known` one, if that is on
-    something else: conditions may rely on it, so it has to be said that it is to be replaced.
+    """Return a refusal if the `known` secondary index is on something else than `on`.
+
+    Conditions may rely on it, so it is replaced only on request.
     """
     if known is None or known.on == on:
         return None
@@ -43,7 +45,7 @@ def refusal_to_replace(
 
 @dataclass(frozen=True, slots=True)
 class IndexInfo:
-    """An index as one node has it."""
+    """A secondary index as one node has it."""
 
     name: str
     kind: str

@@ -64,8 +64,8 @@ from .tokens import TokenTable
 from .transactions import Transacted, TransactionTable, Trial
 
 STEP_BACK_MS_MAX = 10_000
-"""A stream's stamps do not go back because the next leader's clock is a little behind. By more than
-this they do: a clock was wrong.
+"""Largest lag of a new leader's clock for which a stream's stamps stand still instead of going
+back. Beyond it they do go back: a clock was wrong.
 """
 
 
@@ -77,7 +77,7 @@ class StateMachine(StreamWork):
         self.applied_index = 0
         self.applied_term = 0
         self.members: Config | None = None
-        """As of the applied index; None before the log said anything of members."""
+        """The members as of the applied index; None until the log names some."""
         self.members_index = 0
         self.transactions = TransactionTable()
         self.tokens = TokenTable()
@@ -88,6 +88,7 @@ class StateMachine(StreamWork):
         for item in decode_commands(command) if command is not None else ():
             if self.feature_level < 2:
                 self.log_time = max(self.log_time, item.timestamp)
+            # Repeats come first: an append that is there stays a success, whatever changed since.
             repeat = self.repeat_of(item)
             done = repeat or self._HANDLERS[type(item)](self, item, index, term)
             results.append(done)
@@ -95,11 +96,11 @@ class StateMachine(StreamWork):
         return results
 
     def settle(self, index: int, config: Config) -> None:
-        """The entry at `index`, which is applied next, names the cluster's members."""
+        """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
         self.members, self.members_index = config, index
 
     def repeat_of(self, command: Command) -> FirstReceipt | Refused | None:
-        """What `command` is answered for the sake of what was done before; None: it is new."""
+        """Return the answer to `command` if it repeats or clashes with an earlier one."""
         return repeat_of(
             command,
             self.streams,
@@ -179,9 +180,7 @@ class StateMachine(StreamWork):
         return transaction_receipt(command, done, self.cluster_id, duplicate=False)
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
-        """True if the stream's segments were those that the leader looked at, as they still are in
-        all but rare cases. If not, nothing happens: the leader looks again.
-        """
+        """Replace the run's segments; False if they changed since the leader looked at them."""
         stream = self.streams.get(command.name)
         if stream is None or command.stream_id != stream.id:
             return unknown_stream(command.name)
@@ -225,16 +224,14 @@ class StateMachine(StreamWork):
         self.log_time = max(self.log_time, command.timestamp)
 
     def _begin_log_time(self, now: int) -> None:
-        """From here on log time only passes. What a clock that was ahead has dated later than `now`
-        happened now: else it would be young until then.
-        """
+        """Start log time at `now`, and move back what a fast clock dated later, so that it ages."""
         self.log_time = now
         self.producers.date_back(now)
         self.transactions.date_back(now)
         for stream in self.streams.values():
             stream.date_back(now)
             if stream.log_start_offset == stream.next_offset:
-                # Until now the newest segment was kept, though nobody could read its records.
+                # Level 1 keeps the newest segment even if all its records are trimmed.
                 self._drop(stream, keeps_newest=False)
                 self._trim_files(stream)
 

@@ -1,8 +1,7 @@
 """Positions: how far groups have come, kept stream by stream.
 
-There may be hundreds of thousands. So one takes little memory, a copy for a checkpoint is made in
-an instant, and what is asked all the time (how many there are, which group is furthest behind) is
-known without a look at each.
+There may be hundreds of thousands. So each takes little memory, a copy for a checkpoint is quick,
+and frequent questions (their number, the group furthest behind) need no scan.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ class Lease(msgspec.Struct, frozen=True, array_like=True, gc=False):
     id: int
     member: str
     expires_at: int
-    """On the clock of the `GroupTable`, ms."""
+    """End of the lease on the clock of the `GroupTable`, ms."""
 
 
 class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Never changed, only replaced, so that a snapshot may hold on to it."""
+    """A group's offset and lease in one stream. Immutable, so that a snapshot may share it."""
 
     offset: int | None = None
     committed_at: int | None = None
     lease: Lease | None = None
     metadata: str = ""
-    """What came with the commit, as does the next."""
+    """The text that came with the commit, as did `leader_epoch`."""
     leader_epoch: int | None = None
 
 
@@ -40,7 +39,7 @@ Copy: TypeAlias = list[tuple[str, dict[str, Position]]]
 """Each stream's positions, by group."""
 
 
-class Hindmost:
+class LowestOffset:
     """The lowest committed offset of a stream's groups, for people to read."""
 
     _KNOWN = 64
@@ -48,7 +47,7 @@ class Hindmost:
 
     def __init__(self) -> None:
         self._below = 0
-        """All groups with an offset below it are known."""
+        """Offset below which every group is in `_known`."""
         self._known: dict[str, int] = {}
 
     def note(self, group: str, offset: int | None) -> None:
@@ -60,8 +59,9 @@ class Hindmost:
             self._known.pop(group, None)
 
     def offset(self, positions: Mapping[str, Position], without: Collection[str]) -> int | None:
-        """Return it, but for those groups; None if nothing is committed. Looks at all only when
-        those known went on.
+        """Return the lowest offset of the groups not in `without`; None if none has committed.
+
+        Scans all positions only when the groups known to be lowest have moved on.
         """
         for group in without:
             self._known.pop(group, None)
@@ -80,25 +80,25 @@ class Hindmost:
 class _InStream:
     """One stream's positions."""
 
-    __slots__ = ("by_group", "hindmost")
+    __slots__ = ("by_group", "lowest")
 
     def __init__(self) -> None:
         self.by_group: dict[str, Position] = {}
-        self.hindmost = Hindmost()
+        self.lowest = LowestOffset()
 
 
 class PositionTable:
     def __init__(self) -> None:
         self._streams: dict[str, _InStream] = {}
-        """Those in which some group has a position."""
+        """Positions by stream, for the streams that have any."""
         self._counts: dict[str, int] = {}
-        """In how many streams each group has one."""
+        """Number of positions by group."""
         self._uncommitted: dict[tuple[str, str], None] = {}
         """Group and stream of positions that are a lease and nothing more."""
         self.count = 0
 
     def groups(self) -> Mapping[str, int]:
-        """Every group, with the number of its positions."""
+        """Return the number of positions by group."""
         return self._counts
 
     def streams(self) -> Iterable[str]:
@@ -109,7 +109,7 @@ class PositionTable:
         return found.by_group.get(group) if found is not None else None
 
     def of(self, group: str) -> list[tuple[str, Position]]:
-        """The group's streams, by name, with its position in each."""
+        """Return the group's position in each stream, by the stream's name."""
         if group not in self._counts:
             return []
         return sorted(
@@ -119,7 +119,7 @@ class PositionTable:
         )
 
     def uncommitted(self) -> list[Row]:
-        """Positions of which nothing was committed yet: they hold a lease, or held one."""
+        """Return the positions without a committed offset: they hold a lease, or held one."""
         return [(*key, self._streams[key[1]].by_group[key[0]]) for key in self._uncommitted]
 
     def count_in(self, stream: str) -> int:
@@ -127,18 +127,16 @@ class PositionTable:
         return len(found.by_group) if found is not None else 0
 
     def fullest(self) -> tuple[int, str]:
-        """The most positions in one stream, and the stream."""
+        """Return the largest number of positions in one stream, and that stream."""
         counts = ((len(each.by_group), stream) for stream, each in self._streams.items())
         return max(counts, default=(0, ""))
 
     def lag_max(self, streams: Mapping[str, Stream], without: Mapping[str, Collection[str]]) -> int:
-        """The largest lag of any position, but for those groups of each stream; 0 if nothing is
-        committed.
-        """
+        """Return the largest lag, leaving out each stream's groups in `without`; 0 if none."""
         lowest = (
             (
                 streams[stream].next_offset,
-                each.hindmost.offset(each.by_group, without.get(stream, ())),
+                each.lowest.offset(each.by_group, without.get(stream, ())),
             )
             for stream, each in self._streams.items()
         )
@@ -154,7 +152,7 @@ class PositionTable:
             self.count += 1
             self._counts[group] = self._counts.get(group, 0) + 1
         found.by_group[group] = position
-        found.hindmost.note(group, position.offset)
+        found.lowest.note(group, position.offset)
         if position.offset is None:
             self._uncommitted[group, stream] = None
         elif self._uncommitted:
@@ -163,7 +161,7 @@ class PositionTable:
     def remove(self, group: str, stream: str) -> None:
         found = self._streams[stream]
         del found.by_group[group]
-        found.hindmost.note(group, None)
+        found.lowest.note(group, None)
         if not found.by_group:
             del self._streams[stream]
         self._uncommitted.pop((group, stream), None)
@@ -179,7 +177,7 @@ class PositionTable:
     # ---- the checkpoint
 
     def dump(self) -> Copy:
-        """In an instant, for `rows_of`."""
+        """Copy the positions quickly, for `rows_of`."""
         return [(stream, each.by_group.copy()) for stream, each in self._streams.items()]
 
     def rows(self) -> Iterator[Row]:

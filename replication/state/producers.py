@@ -1,13 +1,12 @@
-"""Idempotent producers: what each appended last, so that a batch that comes again gets its first
-receipt.
+"""Idempotent producers: each one's newest batches, so that a repeat gets its first receipt.
 
 Our own clients number their batches in a stream, Kafka's their records: from 0 on, and from 0 again
 behind 2**31 - 1. A Kafka producer without a name takes the next epoch by itself when it has lost
 count, in one stream earlier than in another, and counts from 0 again there.
 
-A producer with a name may put its appends and commits into transactions. Whoever leads holds them
-until they are committed together (`Transact`); what is here says how the newest one stands, so that
-the next leader knows one that was lost from one that is done.
+A producer with a name may put its appends and commits into transactions. The leader holds them
+until they are committed together (`Transact`); this table has the newest one's state, so that the
+next leader knows one that was lost from one that is done.
 """
 
 from __future__ import annotations
@@ -32,16 +31,16 @@ from ..limits import LIMITS, refusal
 from .dedupe import Appended
 
 PRODUCERS_MAX: Final = LIMITS["producers"].most
-PLACES_MAX: Final = 200_000
-"""Streams of all producers together, since feature level 6: about 100 MB. With more, the producer
-idle for longest is forgotten.
+PAIRS_MAX: Final = 200_000
+"""Pairs of producer and stream, at most: about 100 MB. Beyond it the idlest producer is forgotten,
+from feature level 6 on.
 """
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
-"""A producer that appended nothing for so long is forgotten."""
+"""Time without an append after which a producer is forgotten."""
 WINDOW_BATCHES: Final = 8
 """Newest receipts kept per producer and stream; a producer has fewer batches under way."""
 IMPLICIT_ID_LEAD: Final = 1_000_000
-"""A producer may bring an id of its own if it is not further ahead of the counter than this."""
+"""Distance ahead of the counter within which a producer may choose its own id."""
 KAFKA_SEQUENCES: Final = 2**31
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
 
@@ -50,7 +49,7 @@ Sent: TypeAlias = tuple[tuple[int, Appended], ...]
 
 
 class TransactionState(IntEnum):
-    """Of a producer's newest transaction."""
+    """The state of a producer's newest transaction."""
 
     NONE = 0
     OPEN = 1
@@ -64,7 +63,7 @@ _IMPOSSIBLE: Final = frozenset(
         (TransactionState.COMMITTED, TransactionState.ABORTED),
     }
 )
-"""What an open one was and is to be: its records are lost, and only an abort makes that known."""
+"""Refused changes of state. A second begin means lost records, which only an abort makes known."""
 
 
 class Producer:
@@ -79,14 +78,14 @@ class Producer:
         self.streams: dict[int, Sent] = {}
         self.transaction = TransactionState.NONE
         self.is_renewed = False
-        """Its epoch was asked for by who had the one before."""
+        """True if the current epoch was requested by the holder of the one before."""
 
     def next_sequence(self, stream_id: int) -> int:
         sent = self.streams.get(stream_id)
         return sent[-1][0] + 1 if sent else 0
 
     def is_full(self, stream_id: int, feature_level: int) -> bool:
-        """Has it appended to so many other streams that no more are remembered?"""
+        """Return whether the producer is at its limit of streams, and this is another one."""
         most = LIMITS["producer_streams"].most_at(feature_level)
         return len(self.streams) >= most and stream_id not in self.streams
 
@@ -99,19 +98,19 @@ class ProducerTable:
         self.next_id = 1
         self._producers: OrderedDict[int, Producer] = OrderedDict()
         self._ids_by_name: dict[str, int] = {}
-        self._places = 0
-        """Streams of all producers."""
+        self._pair_count = 0
+        """Number of pairs of producer and stream."""
 
     def __len__(self) -> int:
         return len(self._producers)
 
     @property
     def oldest_at(self) -> int:
-        """Log time at which the one idle for longest was seen; 0 if there is none."""
+        """Log time at which the idlest producer was last seen; 0 if there is none."""
         return next((each.last_seen for each in self._producers.values()), 0)
 
     def widest(self) -> tuple[int, int]:
-        """To how many streams one producer appends at most, and its id."""
+        """Return the largest number of streams of one producer, and that producer's id."""
         counts = ((len(each.streams), number) for number, each in self._producers.items())
         return max(counts, default=(0, 0))
 
@@ -122,14 +121,15 @@ class ProducerTable:
         held: tuple[int, int] | None = None,
         epoch_max: int = 2**32 - 1,
     ) -> tuple[int, int] | Refused:
-        """A new producer's id and epoch; a name in use gets its id again with the next epoch,
-        fencing the last, and another id behind `epoch_max`.
+        """Return a new producer's id and epoch. A name in use keeps its id and gets the next epoch,
+        fencing the last; after `epoch_max` it gets another id.
 
-        Who says which id and epoch they `held` gets the next one only if nobody else has it.
+        With `held`, the next epoch is given only if that id and epoch are still the current ones.
         """
         known = self._ids_by_name.get(name) if name is not None else None
         if known is not None:
             producer = self._producers[known]
+            # The same request again: its answer was lost.
             if held == (known, producer.epoch - 1) and producer.is_renewed:
                 return known, producer.epoch
             if held not in (None, (known, producer.epoch)):
@@ -138,11 +138,11 @@ class ProducerTable:
                 producer.epoch += 1
                 producer.is_renewed = held is not None
                 producer.transaction = TransactionState.NONE
-                self._places -= len(producer.streams)
+                self._pair_count -= len(producer.streams)
                 producer.streams.clear()
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
-            self._places -= len(self._producers.pop(known).streams)
+            self._pair_count -= len(self._producers.pop(known).streams)
         producer_id = self.next_id
         self._add(producer_id, Producer(0, name, log_time))
         return producer_id, 0
@@ -158,16 +158,16 @@ class ProducerTable:
         horizon = log_time - PRODUCER_IDLE_MS
         while self._producers:
             oldest_id, oldest = next(iter(self._producers.items()))
-            is_full = len(self._producers) > PRODUCERS_MAX or self._has_too_many_places()
+            is_full = len(self._producers) > PRODUCERS_MAX or self._has_too_many_pairs()
             if not is_full and oldest.last_seen >= horizon:
                 break
             del self._producers[oldest_id]
-            self._places -= len(oldest.streams)
+            self._pair_count -= len(oldest.streams)
             if oldest.name is not None:
                 del self._ids_by_name[oldest.name]
 
-    def _has_too_many_places(self) -> bool:
-        return self.feature_level >= 6 and self._places > PLACES_MAX
+    def _has_too_many_pairs(self) -> bool:
+        return self.feature_level >= 6 and self._pair_count > PAIRS_MAX
 
     def _touch(self, producer_id: int, producer: Producer, log_time: int) -> None:
         producer.last_seen = log_time
@@ -176,9 +176,7 @@ class ProducerTable:
     def repeat(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
     ) -> Appended | Refused | None:
-        """The batch sent with this stamp before, a refusal if it must not be appended, None if it
-        is the next.
-        """
+        """Return the batch sent with this stamp before, a refusal, or None if it is the next."""
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
@@ -223,9 +221,7 @@ class ProducerTable:
         return _out_of_order(producer_id, expected)
 
     def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
-        """An id nobody was given yet may begin on its own; one that was forgotten may hide a
-        repeat.
-        """
+        """Let an id that nobody was given begin; refuse a forgotten one, which may repeat."""
         fresh = self.next_id <= producer_id < self.next_id + IMPLICIT_ID_LEAD
         if fresh and sequence == 0:
             return None
@@ -251,12 +247,12 @@ class ProducerTable:
         producer.streams[stream_id] = (*sent, (sequence, appended))[-WINDOW_BATCHES:]
         self._touch(producer_id, producer, log_time)
         if not sent:
-            self._places += 1
-            if self._has_too_many_places():
+            self._pair_count += 1
+            if self._has_too_many_pairs():
                 self._evict(log_time)
 
     def transaction(self, holder: tuple[int, int]) -> TransactionState | Refused:
-        """How the newest transaction of the producer with this id and epoch stands."""
+        """Return the state of the newest transaction of the producer with this id and epoch."""
         producer = self._producers.get(holder[0])
         if producer is None:
             return ProducerExpired(f"producer {holder[0]} is not known, or not any more")
@@ -265,7 +261,7 @@ class ProducerTable:
         return producer.transaction
 
     def refusal_of_end(self, holder: tuple[int, int]) -> Refused | None:
-        """Why the producer's transaction cannot be committed."""
+        """Return the refusal to commit the producer's transaction, unless it is open."""
         state = self.transaction(holder)
         if isinstance(state, Refused) or state is TransactionState.OPEN:
             return state if isinstance(state, Refused) else None
@@ -288,16 +284,16 @@ class ProducerTable:
         return None
 
     def date_back(self, now: int) -> None:
-        """No producer was seen later than `now`."""
+        """Move all log times that are later than `now` back to it."""
         for producer in self._producers.values():
             producer.last_seen = min(producer.last_seen, now)
 
     def forget_stream(self, stream_id: int) -> None:
         for producer in self._producers.values():
-            self._places -= producer.streams.pop(stream_id, None) is not None
+            self._pair_count -= producer.streams.pop(stream_id, None) is not None
 
     def dump(self) -> Copy:
-        """Copy all producers in an instant, for `producer_rows`."""
+        """Copy all producers quickly, for `producer_rows`."""
         return [
             (
                 ProducerRow(
@@ -320,7 +316,7 @@ class ProducerTable:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
             producer.streams = dict(row.streams)
-            self._places += len(producer.streams)
+            self._pair_count += len(producer.streams)
             self._producers[row.id] = producer
             if row.name is not None:
                 self._ids_by_name[row.name] = row.id
@@ -339,11 +335,11 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]
-"""Producers without their streams, and these."""
+"""Each producer's row, still without streams, and a copy of its streams."""
 
 
 def producer_rows(dumped: Copy) -> Iterator[ProducerRow]:
-    """Yield what the checkpoint keeps. There may be 200,000 streams: this takes a while."""
+    """Yield the checkpoint's rows. With up to 200,000 streams this takes a while."""
     for row, streams in dumped:
         yield msgspec.structs.replace(row, streams=list(streams.items()))
 

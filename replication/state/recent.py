@@ -1,8 +1,8 @@
-"""Batches in memory, of all streams under one byte budget: the newest ones, which may not be in
-their files yet and which readers at the tail want, and what was read from the files last.
+"""The batch cache of all streams, under one byte budget: the newest batches, which may not be in
+their files yet and which readers at the tail want, and the *stretches* last read from files.
 
-Of the newest the oldest go first, but never one that its stream's file does not hold. What was read
-has the room that is left, and half of the budget if it is wanted.
+Among the newest the oldest go first, but never one that its stream's file lacks. Stretches have the
+room that is left, and up to half of the budget if they need it.
 """
 
 from __future__ import annotations
@@ -15,21 +15,19 @@ from typing import NamedTuple
 from ...storage.batches.batch import Batch
 
 OBJECTS_BYTES = 450
-"""Memory that a batch takes beside its bytes: the fields of its header are Python objects. Batches
-that were read together take so much once more.
-"""
+"""Memory that a batch's Python objects take beside its bytes; a stretch takes it once more."""
 
 
 class Recent:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.hits = 0
-        """Reads that were answered from memory."""
+        """Number of reads answered from memory."""
         self.misses = 0
         self.swaps = 0
-        """How often compaction has put another file in the place of one that was read."""
+        """Number of times that compaction has replaced a file."""
         self._bytes = 0
-        """What the newest batches take."""
+        """Memory that the newest batches take."""
         self._stretches = Stretches()
         self._order: deque[tuple[int, Batch]] = deque()
         self._streams: dict[int, deque[Batch]] = {}
@@ -37,7 +35,7 @@ class Recent:
 
     @property
     def size_bytes(self) -> int:
-        """What all of it takes."""
+        """Memory that the whole cache takes."""
         return self._bytes + self._stretches.size_bytes
 
     def resize(self, bytes_max: int) -> None:
@@ -51,7 +49,7 @@ class Recent:
         self._evict()
 
     def written(self, stream_id: int, end_offset: int) -> None:
-        """The stream's file holds everything below `end_offset`."""
+        """Note that the stream's file holds everything below `end_offset`."""
         if stream_id in self._streams:
             self._written[stream_id] = end_offset
             self._evict()
@@ -66,12 +64,12 @@ class Recent:
                 stretches.drop_oldest()
 
     def _drop_oldest(self) -> bool:
-        """Let go of the oldest of the newest batches, if its file holds it."""
+        """Drop the oldest of the newest batches; return False if its file lacks it."""
         if not self._order:
             return False
         stream_id, batch = self._order[0]
         batches = self._streams.get(stream_id)
-        # It may have left its stream's before: with the stream, or for what compaction made of it.
+        # The batch may have left `_streams` already: its stream was deleted, or compacted.
         if batches and batches[0] is batch:
             if batch.next_offset > self._written.get(stream_id, 0):
                 return False
@@ -81,8 +79,9 @@ class Recent:
         return True
 
     def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
-        """Keep what was read from a stream's file, unless it takes more than a part of the room, or
-        a file was swapped since `swaps`, which the reader took before: it may be of the old one.
+        """Cache batches read from a file, unless they take over a quarter of the budget.
+
+        `swaps` is the count from before the read: if it has changed, the file may be an old one.
         """
         stretch = _Stretch.of(batches)
         if batches and swaps == self.swaps and stretch.size_bytes <= self._bytes_max // 4:
@@ -90,9 +89,7 @@ class Recent:
             self._evict()
 
     def swapped(self, stream_id: int, end_offset: int) -> None:
-        """Compaction has replaced the stream's file below `end_offset`: forget the batches of the
-        old one.
-        """
+        """Forget the batches of a file that compaction has replaced, below `end_offset`."""
         self.swaps += 1
         self._stretches.forget_stream(stream_id)
         batches = self._streams.get(stream_id)
@@ -105,8 +102,8 @@ class Recent:
         self._written.pop(stream_id, None)
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Whole batches from the one that holds `offset`, at least one; None if they are only in
-        the file, or if it has more of them: less than half of `bytes_max` is here, then a hole.
+        """Return whole batches from the one that holds `offset`, at least one; None to read the
+        file, also if less than half of `bytes_max` is here and then a hole.
         """
         found = self.newest(stream_id, offset, bytes_max)
         if found is None:
@@ -128,9 +125,7 @@ class Recent:
         return found if goes_on or is_half else None
 
     def filled(self, stream_id: int, found: list[Batch], bytes_max: int) -> list[Batch]:
-        """`found`, which was read from the stream's file, and the newest batches if they follow, as
-        long as all together stay within `bytes_max`.
-        """
+        """Return `found`, read from a file, with the newest batches that follow and fit."""
         room = bytes_max - sum(batch.size for batch in found)
         end, newest = found[-1].next_offset, self._streams.get(stream_id)
         if not newest or end >= newest[-1].next_offset:
@@ -141,7 +136,7 @@ class Recent:
         return found + following
 
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """As `read`, of the newest batches alone."""
+        """Return what `read` does, from the newest batches alone."""
         batches = self._streams.get(stream_id)
         if not batches or offset < batches[0].base_offset:
             return None
@@ -166,7 +161,7 @@ class _Stretch(NamedTuple):
 
 
 class Stretches:
-    """By stream id and first offset; `Recent` says how much room there is."""
+    """Batches read from files, by stream id and first offset, least recently used first."""
 
     def __init__(self) -> None:
         self.size_bytes = 0
@@ -175,22 +170,20 @@ class Stretches:
         """First offsets, ascending, by stream id."""
 
     def add(self, stream_id: int, stretch: _Stretch) -> None:
-        """Keep what a read returned, in the place of what began at the same offset."""
-        place = stream_id, stretch.batches[0].base_offset
-        self._forget(place)
-        self._stretches[place] = stretch
-        insort(self._offsets[stream_id], place[1])
+        """Keep a read's batches, replacing a stretch that begins at the same offset."""
+        key = stream_id, stretch.batches[0].base_offset
+        self._forget(key)
+        self._stretches[key] = stretch
+        insort(self._offsets[stream_id], key[1])
         self.size_bytes += stretch.size_bytes
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
-        """Return whole batches from the one that holds `offset`, across stretches that follow each
-        other; none if it is not here.
-        """
+        """Return whole batches from the one that holds `offset`, across adjacent stretches."""
         found: list[Batch] = []
         room = bytes_max
-        while room > 0 and (place := self._covering(stream_id, offset)) is not None:
-            self._stretches.move_to_end(place)
-            batches = self._stretches[place].batches
+        while room > 0 and (key := self._covering(stream_id, offset)) is not None:
+            self._stretches.move_to_end(key)
+            batches = self._stretches[key].batches
             for batch in from_offset(batches, offset):
                 room -= batch.size
                 if room < 0 and found:
@@ -214,17 +207,17 @@ class Stretches:
         number = bisect_right(offsets, offset) - 1
         if number < 0:
             return None
-        place = stream_id, offsets[number]
-        return place if offset < self._stretches[place].batches[-1].next_offset else None
+        key = stream_id, offsets[number]
+        return key if offset < self._stretches[key].batches[-1].next_offset else None
 
-    def _forget(self, place: tuple[int, int]) -> None:
-        stretch = self._stretches.pop(place, None)
+    def _forget(self, key: tuple[int, int]) -> None:
+        stretch = self._stretches.pop(key, None)
         if stretch is not None:
             self.size_bytes -= stretch.size_bytes
-            offsets = self._offsets[place[0]]
-            del offsets[bisect_right(offsets, place[1]) - 1]
+            offsets = self._offsets[key[0]]
+            del offsets[bisect_right(offsets, key[1]) - 1]
             if not offsets:
-                del self._offsets[place[0]]
+                del self._offsets[key[0]]
 
 
 def from_offset(batches: Sequence[Batch], offset: int) -> Iterator[Batch]:

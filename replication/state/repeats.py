@@ -1,7 +1,7 @@
-"""The only place where a repeat is recognised: before it, nothing is refused for good.
+"""The only place where a repeat is recognised; nothing is refused for good before asking here.
 
-What was appended is there, whatever has become of the stream's settings, of conditions and of disks
-since. Apply asks here first, and so does the leader before it refuses a command
+An append that happened stays a success, whatever has become of the stream's settings, of conditions
+and of disks since. Apply asks here first, and so does the leader before it refuses a command
 (`engine/guards.py`).
 """
 
@@ -32,7 +32,7 @@ def repeat_of(
     cluster_id: str | None,
     log_time: int,
 ) -> FirstReceipt | Refused | None:
-    """The receipt of the first time, or why the key or sequence cannot be used; None: it is new."""
+    """Return a repeat's first receipt, the refusal of its key or sequence, or None if new."""
     if isinstance(command, AppendBatch):
         stream = streams.get(command.stream)
         if stream is None:
@@ -57,14 +57,14 @@ def repeat_of(
 
 
 def may_be_repeat(command: Command) -> bool:
-    """Does it bring a key or sequence by which it could be recognised?"""
+    """Return whether the command has a key or sequence by which a repeat is recognised."""
     if isinstance(command, AppendBatch):
         return command.key is not None or command.producer is not None
     return isinstance(command, Transact) and command.key is not None
 
 
 def receipt(stream: str, stream_id: str | None, appended: Appended, *, duplicate: bool) -> Receipt:
-    """`stream_id` is what clients know the stream by."""
+    """Return an append's receipt; `stream_id` is the id that clients know the stream by."""
     return Receipt(
         stream,
         appended.first_offset,
@@ -81,7 +81,7 @@ def receipt(stream: str, stream_id: str | None, appended: Appended, *, duplicate
 def transaction_receipt(
     command: Transact, done: Transacted, cluster_id: str | None, *, duplicate: bool
 ) -> TransactionReceipt:
-    """What was done under a command with the same digest: so with the same streams and counts."""
+    """Return the receipt of `done`; `command` has its digest, so the same streams and counts."""
     term, index = done.term, done.index
     identities: list[str | None] = [identity_of(cluster_id, each) for each in done.stream_ids]
     identities = identities or [None] * len(command.appends)

@@ -1,4 +1,4 @@
-"""Which records a stream need not keep any longer.
+"""Retention: the records that a stream need not keep any longer.
 
 Only the leader asks, now and then, and proposes the answer as a `TrimStream`; replicas trim by
 that entry alone, so this may change between versions. Segments go as a whole, oldest first: a
@@ -19,7 +19,7 @@ from .segment_table import SegmentRow
 from .stream import Stream
 
 RECENT_MS = 6 * 3_600_000
-"""How a stream grows is seen from so much of its log."""
+"""Span of log time over which a stream's growth is measured."""
 
 
 def due_trims(
@@ -60,9 +60,7 @@ def kept_from(stream: Stream, now_ms: int, *, by_age: bool = True) -> int:
 
 
 def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float, float]]:
-    """Yield for each stream that grows until retention holds it in how many seconds that is, and
-    how many bytes a second are appended to it.
-    """
+    """Yield, for each stream that retention will cap, the seconds until then and its bytes/s."""
     for stream in streams:
         if not policy.deletes(stream.config) or policy.is_immutable(stream.config):
             continue
@@ -73,7 +71,7 @@ def growth_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[tuple[float,
 
 
 def _ends(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
-    """Yield in how many ms each setting begins to hold it, at so many bytes a ms."""
+    """Yield the ms until each retention setting caps the stream, at `pace` bytes a ms."""
     segments = stream.segments
     if (age_ms_max := stream.number("retention.ms")) >= 0:
         yield next(iter(segments)).last_at + age_ms_max - now_ms
@@ -84,7 +82,7 @@ def _ends(stream: Stream, now_ms: int, pace: float) -> Iterator[float]:
 
 
 def _recent_bytes(row: SegmentRow, now_ms: int) -> float:
-    """How much of it was appended lately, as if that had been done evenly."""
+    """Estimate the segment's bytes of the last `RECENT_MS`, assuming an even pace."""
     recent_ms = row.last_at - max(row.first_at, now_ms - RECENT_MS)
     if recent_ms < 0:
         return 0.0

@@ -61,8 +61,9 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class LevelRow(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """The cluster's feature level, if it is not the first one. A row of its own: builds from before
-    there were levels do not know it, and refuse the checkpoint.
+    """The cluster's feature level, if above the first.
+
+    A row of its own, so that a build without levels refuses the checkpoint.
     """
 
     level: Level
@@ -83,7 +84,7 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     cleaned_until: Number = 0
     cleanings: list[tuple[Number, Timestamp]] = []
     compactions: list[CompactedRun] = []
-    """In `segments`, and not yet done to the files."""
+    """Runs that `segments` shows already, and that the files have yet to undergo."""
     first_config: dict[str, int | str | bool] | None = None
 
 
@@ -105,15 +106,15 @@ class TransactionRows(msgspec.Struct, frozen=True, array_like=True, tag=7):
 
 
 class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=8):
-    """All definitions; a checkpoint without it has none, and never had one."""
+    """All secondary indexes' definitions; a checkpoint without this row never had one."""
 
     next_index_id: Number
     rows: list[tuple[str, str, Number, str, str]]
-    """stream, name, id, kind, on."""
+    """Stream, name, id, kind and `on` of each."""
 
 
 class TokenRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Written only if there are any: builds below feature level 3 do not know it."""
+    """The tokens, written only if there are any: builds below feature level 3 do not know it."""
 
     rows: list[Token]
 
@@ -173,7 +174,7 @@ class Snapshot:
         )
 
     def sections(self, logs: Mapping[int, LogState]) -> Iterator[bytes]:
-        """The checkpoint's sections; `logs` says how far each stream's files are durable."""
+        """Yield the checkpoint's sections; `logs` says how far each stream's files are durable."""
         yield _encoder.encode(self.meta)
         if self._level > FIRST_LEVEL:
             yield _encoder.encode(LevelRow(self._level))
@@ -201,10 +202,7 @@ class Snapshot:
 
 
 def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogState]:
-    """Fill a fresh machine from a checkpoint; returns how far each stream's files reach.
-
-    Raises BadCheckpoint.
-    """
+    """Fill a fresh machine from a checkpoint; return its files' extents. Raises BadCheckpoint."""
     logs: dict[int, LogState] = {}
     keys: dict[str, list[tuple[str, Appended]]] = {}
     producers: list[ProducerRow] = []
@@ -263,9 +261,9 @@ def _load_indexes(machine: StateMachine, indexes: IndexRows) -> None:
 def _check_names(
     machine: StateMachine, keys: Iterable[str], producers: Iterable[ProducerRow]
 ) -> None:
-    """Is everything about a stream that there is, and no name there twice?"""
+    """Raise BadCheckpoint for rows of an unknown stream, or two producers of one name."""
     groups = machine.groups
-    streams = {*keys, *groups.places.streams(), *groups.jobs.streams()}
+    streams = {*keys, *groups.position_table.streams(), *groups.jobs.streams()}
     strays = streams - machine.streams.keys()
     if strays:
         raise BadCheckpoint(f"keys or positions of {min(strays)}, which is no stream")
@@ -275,7 +273,7 @@ def _check_names(
 
 
 def decode_section(packed: bytes) -> Section:
-    """One section, whatever else the checkpoint holds. Raises BadCheckpoint."""
+    """Decode one section, regardless of the others. Raises BadCheckpoint."""
     try:
         section = _decoder.decode(packed)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -290,20 +288,20 @@ def decode_section(packed: bytes) -> Section:
 
 
 def meta_of(sections: Iterable[bytes]) -> Meta:
-    """The part of a checkpoint that says what it covers. Raises BadCheckpoint."""
+    """Return the section that says what a checkpoint covers. Raises BadCheckpoint."""
     meta = next(_decoded(sections))
     assert isinstance(meta, Meta)
     return meta
 
 
 def log_states(sections: Iterable[bytes]) -> dict[int, LogState]:
-    """How far each stream's files reach in a checkpoint, by stream id. Raises BadCheckpoint."""
+    """Return the extent of each stream's files, by stream id. Raises BadCheckpoint."""
     rows = (section for section in _decoded(sections) if isinstance(section, StreamRow))
     return {row.id: _log_state(row) for row in rows}
 
 
 def _decoded(sections: Iterable[bytes]) -> Iterator[Section]:
-    """The sections, of which the first one and no other is the Meta."""
+    """Yield the sections, checking that the first and no other is the Meta."""
     is_first = True
     for section in map(decode_section, sections):
         if isinstance(section, Meta) != is_first:
@@ -324,7 +322,7 @@ def _log_state(row: StreamRow) -> LogState:
 
 
 def _undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
-    """Those whose segments are among the files, or are made by one before them."""
+    """Return the runs whose inputs are among the files, or are made by an earlier run."""
     names, undone = set(state.names()), []
     for run in runs:
         if run.inputs[0] in names:
@@ -334,7 +332,7 @@ def _undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
 
 
 def _is_of(row: StreamRow, state: LogState) -> bool:
-    """Are the files as the segments say, once what waits to be done to them is done?
+    """Return whether the files match the segments, once the pending runs are done.
 
     Trimmed segments may still be in the list of files: a compaction needed them.
     """

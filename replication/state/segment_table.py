@@ -1,4 +1,4 @@
-"""Where the segments of a stream begin and end: part of the replicated state.
+"""The bounds of a stream's segments: part of the replicated state.
 
 Apply decides which batch begins a segment, from the batches' sizes, log time and the stream's
 settings; the files follow. So every replica cuts its files at the same batches, counts the same
@@ -28,18 +28,18 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     end_offset: int
     size_bytes: int
     first_at: int
-    """Log time of the first append, ms …"""
+    """Log time of the first append, ms."""
     last_at: int
-    """… and of the newest. At feature level 1: their timestamps."""
+    """Log time of the newest append, ms. At feature level 1 both are the appends' timestamps."""
     generation: int = 0
-    """Above 0: compaction made it of others, and the rest is to be known of it."""
+    """Number of compactions behind this segment; the following fields are set only above 0."""
     records: int = 0
     digest: bytes = b""
-    """Of its last batch."""
+    """Digest of the last batch."""
     bridge: bytes = b""
-    """What the batch behind it carries as its chain."""
+    """Chain digest that the batch after this segment carries."""
     first_offset: int = 0
-    """Of its first record, if that is known."""
+    """Offset of the first record, if known."""
 
     @property
     def name(self) -> SegmentName:
@@ -47,18 +47,18 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def count(self) -> int:
-        """Records in it."""
+        """Number of records in the segment."""
         return self.records if self.generation else self.end_offset - self.base_offset
 
 
 class Segments:
-    """Oldest first. All but the newest are sealed."""
+    """A stream's segments, oldest first. All but the newest are sealed."""
 
     def __init__(self, rows: Iterable[SegmentRow] = ()) -> None:
         self._rows = deque(rows)
         self.size_bytes = sum(row.size_bytes for row in self._rows)
         self.swaps = 0
-        """How often compaction put a segment in the place of others, since this node started."""
+        """Number of compaction runs applied since this node started."""
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -68,14 +68,14 @@ class Segments:
 
     @property
     def count(self) -> int:
-        """Records in all of them."""
+        """Number of records in all segments."""
         return sum(row.count for row in self._rows)
 
     def rows(self) -> list[SegmentRow]:
         return list(self._rows)
 
     def newest(self) -> SegmentRow | None:
-        """The one that is written to, unless nothing is in it."""
+        """Return the segment that is written to; None if it is empty."""
         newest = self._rows[-1] if self._rows else None
         return newest if newest is not None and newest.size_bytes else None
 
@@ -83,22 +83,22 @@ class Segments:
         return islice(self._rows, max(0, len(self._rows) - 1))
 
     def sealed_from(self, offset: int, *, is_down: bool) -> Iterator[SegmentRow]:
-        """The sealed segments from the one that holds `offset` on, upwards or downwards."""
+        """Return the sealed segments from the one that holds `offset` on, upwards or downwards."""
         rows = list(self.sealed())
-        place = bisect_right(rows, offset, key=_base_offset) - 1
-        if place < 0 or rows[place].end_offset <= offset:
+        number = bisect_right(rows, offset, key=_base_offset) - 1
+        if number < 0 or rows[number].end_offset <= offset:
             return iter(())
-        return iter(rows[place::-1] if is_down else rows[place:])
+        return iter(rows[number::-1] if is_down else rows[number:])
 
     def base_of(self, offset: int) -> int:
-        """Base offset of the segment that holds `offset`, or would if it was there; 0 if none."""
-        place = bisect_right(self._rows, offset, key=_base_offset) - 1
-        return self._rows[place].base_offset if place >= 0 else 0
+        """Return the base offset of the segment that holds `offset`, or would; 0 if none."""
+        number = bisect_right(self._rows, offset, key=_base_offset) - 1
+        return self._rows[number].base_offset if number >= 0 else 0
 
     def takes(
         self, batch: Batch, at: int, *, bytes_max: int, age_ms_max: int, log_start_offset: int
     ) -> bool:
-        """Does `batch`, of log time `at`, go into the newest segment? Otherwise it begins the next.
+        """Return whether `batch`, of log time `at`, goes into the newest segment or a new one.
 
         A segment with nothing readable in it takes nothing more, so that it can be dropped.
         `age_ms_max` counts from the segment's first batch; negative is no limit.
@@ -136,13 +136,11 @@ class Segments:
         return True
 
     def row_at(self, offset: int) -> SegmentRow | None:
-        """The segment that holds `offset`, if one does."""
+        """Return the segment that holds `offset`, if one does."""
         return next((row for row in self._rows if row.base_offset <= offset < row.end_offset), None)
 
     def first_record(self, start: int) -> int:
-        """The offset of the first record at or behind `start`: where compaction removed the first
-        ones it is further on. Where records end, if there is none.
-        """
+        """Return the first offset from `start` on that compaction has left, else the end."""
         for row in self._rows:
             if row.end_offset > start:
                 if row.count:
@@ -151,7 +149,7 @@ class Segments:
         return start
 
     def replace(self, run: CompactedRun) -> bool:
-        """Put the segment that compaction makes of some in their place, if they are all there."""
+        """Replace a run's inputs with its result; return False unless all are there."""
         rows = list(self._rows)
         first = next((n for n, row in enumerate(rows) if row.name == run.inputs[0]), len(rows))
         replaced = rows[first : first + len(run.inputs)]
@@ -180,14 +178,14 @@ class Segments:
         return True
 
     def date_back(self, now: int) -> None:
-        """Nothing was appended later than `now`."""
+        """Move all log times that are later than `now` back to it."""
         self._rows = deque(
             replace(row, first_at=min(row.first_at, now), last_at=min(row.last_at, now))
             for row in self._rows
         )
 
     def drop_below(self, offset: int, *, keeps_newest: bool) -> bool:
-        """Forget the segments that end at or below `offset`; were there any?
+        """Forget the segments that end at or below `offset`; return whether there were any.
 
         An empty one stays, for what is appended next.
         """

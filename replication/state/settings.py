@@ -1,4 +1,4 @@
-"""What a stream's settings mean for the keeping of its records; pure, and the same on all nodes.
+"""The stream settings that decide which records are kept; pure, and the same on all nodes.
 
 `cleanup.policy`: `delete` lets whole segments go by age, size and number; `compact` keeps the
 newest record of each key; `compact,delete` does both. An `immutable` stream is never trimmed,
@@ -65,7 +65,7 @@ def contradiction(config: StreamConfig) -> tuple[str, str] | None:
 
 
 def ratio(config: Mapping[str, int | str | bool]) -> float:
-    """Return `min.cleanable.dirty.ratio`; what the leader alone decides by may be no integer."""
+    """Return `min.cleanable.dirty.ratio`, a float: only the leader goes by it, never apply."""
     try:
         return float(config.get("min.cleanable.dirty.ratio", "0.5"))
     except ValueError:

@@ -41,7 +41,7 @@ class Stream:
         self.name = name
         self.config = dict(config)
         self.first_config: dict[str, int | str | bool] | None = None
-        """The settings before somebody altered them, since feature level 6; None: nobody has."""
+        """The settings before the first change, kept from feature level 6 on; None if unchanged."""
         self.log_start_offset = 0
         self.next_offset = 0
         """The high watermark: everything applied is committed."""
@@ -49,10 +49,9 @@ class Stream:
         self.chain = CHAIN_START
         self.segments = Segments()
         self.cleaned_until = 0
-        """Below this offset each key has one record, once the compactions agreed upon are done."""
+        """Offset below which each key has one record, once the pending compactions are done."""
         self.cleanings: list[tuple[int, int]] = []
-        """Some passes of compaction that ended, ascending: up to which offset, at which log time.
-        """
+        """End offset and log time of some finished compaction passes, ascending."""
         self._read_config()
         self.keys = KeyTable(*self._dedupe_bounds())
         self.indexes: dict[str, IndexDefinition] = {}
@@ -60,25 +59,26 @@ class Stream:
     def belong_to(self, cluster_id: str | None) -> None:
         self._cluster_id = cluster_id
         self.identity = identity_of(cluster_id, self.id)
-        """What clients know it by: no stream of any cluster has the same."""
+        """The id that clients know the stream by; no stream of any cluster has the same."""
 
     def number(self, setting: str, default: int = -1) -> int:
-        """The value of a setting that is a number; `default` if this stream was made without it,
-        or with something else, which only a front end of another version could let pass.
+        """Return a numeric setting; `default` if the stream was made without it, or with another
+        type, which only a front end of another version could let pass.
         """
         value = self.config.get(setting, default)
         return value if isinstance(value, int) else default
 
     def _read_config(self) -> None:
-        """Look up what every append asks for."""
+        """Cache the settings that every append needs."""
         self.record_bytes_max = self.number("max.message.bytes", RECORD_BYTES_MAX)
         self._segment_bytes_max = self.number("segment.bytes", SEGMENT_BYTES_MAX)
         self._segment_ms_max = self._longest_segment_ms()
         self._needs_keys = policy.compacts(self.config)
 
     def refusal_of(self, append: AppendBatch, next_offset: int) -> Refused | None:
-        """Why the batch may not be appended at `next_offset`: limits first, then conditions. It is
-        no repeat, whoever asks has made sure of that (`repeats.py`).
+        """Return the refusal of a batch at `next_offset`, if any: limits first, then conditions.
+
+        The caller has made sure that it is no repeat (`repeats.py`).
         """
         if append.record_bytes_max > self.record_bytes_max:
             return RecordTooLarge(
@@ -99,7 +99,7 @@ class Stream:
         return None
 
     def refusal_if_not(self, stream_id: int | None) -> Refused | None:
-        """Why what is meant for another stream, by its number, is refused; None: for any."""
+        """Return a refusal if `stream_id` is another stream's number; None stands for any."""
         if stream_id in (None, self.id):
             return None
         wanted = identity_of(self._cluster_id, stream_id)
@@ -112,7 +112,7 @@ class Stream:
         )
 
     def add(self, batch: Batch, at: int) -> bool:
-        """Count in a batch of log time `at` at the end; True if it begins a segment."""
+        """Add a batch of log time `at` at the end; return whether it begins a segment."""
         begins_segment = not self.segments.takes(
             batch,
             at,
@@ -127,7 +127,7 @@ class Stream:
         return begins_segment
 
     def has_overdue_segment(self, now_ms: int) -> bool:
-        """Would the next batch begin another segment, for the age of the newest?"""
+        """Return whether the newest segment is so old that the next batch would begin another."""
         newest = self.segments.newest()
         limit_ms = self._segment_ms_max
         return newest is not None and 0 <= limit_ms <= now_ms - newest.first_at
@@ -137,8 +137,10 @@ class Stream:
         return (self.id, self.next_offset) == (stream_id, end_offset) and self.segments.end()
 
     def _longest_segment_ms(self) -> int:
-        """How long a segment is written to, in ms. Only whole segments expire: one that was written
-        to for longer than records are to be kept would keep the first ones far too long.
+        """Return the ms for which a segment is written to, -1 for no limit.
+
+        Only whole segments expire: one written to for longer than the retention would keep its
+        first records far too long.
         """
         limits = [self.number("segment.ms")]
         if limits[0] < 0 and policy.deletes(self.config):
@@ -149,7 +151,7 @@ class Stream:
         return min((limit for limit in limits if limit >= 0), default=-1)
 
     def cleaned(self, until: int, log_time: int) -> None:
-        """A pass of compaction has ended. Notes some of the times, for `tombstones_below`."""
+        """Note the end of a compaction pass, keeping some of the times for `tombstones_below`."""
         if until <= self.cleaned_until or until > self.next_offset:
             return
         self.cleaned_until = until
@@ -163,8 +165,8 @@ class Stream:
             del known[0]
 
     def tombstones_below(self, now_ms: int) -> int:
-        """The offset below which tombstones may go. What they delete was removed
-        `delete.retention.ms` ago, so readers had that time to see them.
+        """Return the offset below which tombstones may go: the records that they delete were
+        removed `delete.retention.ms` ago, so readers had that time to see them.
         """
         retention_ms = self.number("delete.retention.ms", DELETE_RETENTION_MS)
         old = [until for until, at in self.cleanings if at <= now_ms - retention_ms]
@@ -172,13 +174,11 @@ class Stream:
 
     @property
     def oldest_offset(self) -> int:
-        """Of the oldest record that is kept. Compaction is no loss: reads may begin before it, from
-        the log start offset on.
-        """
+        """Offset of the oldest record; after compaction, reads may begin below it."""
         return self.segments.first_record(self.log_start_offset)
 
     def date_back(self, now: int) -> None:
-        """Nothing has happened later than `now`."""
+        """Move all log times that are later than `now` back to it."""
         self.segments.date_back(now)
         self.keys.date_back(now)
         self.cleanings = [(until, min(at, now)) for until, at in self.cleanings]
@@ -188,7 +188,7 @@ class Stream:
     ) -> None:
         if remembers and self.first_config is None:
             self.first_config = self.config
-        # Another dict: a checkpoint that is being written has the former one.
+        # A new dict: a checkpoint that is being written holds the old one.
         self.config = {**self.config, **changes}
         self._read_config()
         self.keys.resize(*self._dedupe_bounds(), log_time)
@@ -199,7 +199,7 @@ def identity_of(cluster_id: str | None, stream_id: int) -> str:
 
 
 def stream_number(identity: str, cluster_id: str | None) -> int:
-    """The number in an identity; 0, which no stream has, if it is none of this cluster."""
+    """Return the number in a stream's identity; 0, which no stream has, for another cluster's."""
     cluster, _, number = identity.rpartition("-")
     return int(number) if cluster == cluster_id and re.fullmatch("[0-9]{1,18}", number) else 0
 

@@ -1,4 +1,4 @@
-"""What apply does for streams as wholes: make, alter, trim and delete them, and their indexes."""
+"""Apply's handlers for whole streams (create, alter, trim, delete) and their secondary indexes."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from .stream import Stream, describe
 
 
 class StreamWork(GroupWork):
-    """The streams' names, settings and indexes, and who appends to them."""
+    """The streams' names, settings and secondary indexes."""
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         super().__init__(recent, unwritten_bytes_max)
@@ -40,7 +40,7 @@ class StreamWork(GroupWork):
         self.next_stream_id = 1
         self.next_index_id = 1
         self.index_changes = 0
-        """Counts up whenever another index, or another stream, is there."""
+        """Counter that rises whenever a secondary index or a stream comes or goes."""
 
     def _create_stream(
         self, command: CreateStream, index: int, term: int
@@ -68,7 +68,7 @@ class StreamWork(GroupWork):
         self.index_changes += 1
 
     def _add_partitions(self, command: AddPartitions, index: int, term: int) -> int | Refused:
-        """How many there are."""
+        """Add partitions, and return their number."""
         names = partitions_of(self.streams, command.name)
         if not names:
             return unknown_stream(command.name)
@@ -136,7 +136,7 @@ class StreamWork(GroupWork):
     def _create_index(
         self, command: CreateIndex, index: int, term: int
     ) -> tuple[IndexDefinition, bool] | Refused:
-        """The definition, and whether there was none of that name."""
+        """Define a secondary index; return it, and whether there was none of that name."""
         stream = self.streams.get(command.stream)
         if stream is None:
             return unknown_stream(command.stream)

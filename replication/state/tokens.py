@@ -1,4 +1,4 @@
-"""Who may do what: the tokens that clients show. The nodes' front ends go by them.
+"""Access tokens, by which the nodes' front ends decide who may do what.
 
 A token is a random secret that is told once, to whoever has it made. What is kept is its SHA-256
 digest. A slow digest, as passwords need, would gain nothing: nobody guesses 256 random bits.
@@ -16,22 +16,20 @@ from ..errors import InvalidRequest, Refused, UnknownToken
 from ..limits import LIMITS, refusal
 
 Role: TypeAlias = Literal["read", "write", "admin"]
-"""Each may do what those before it may."""
+"""A token's role; each includes the rights of those before it."""
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True):
-    """Never changes: another one may have its name later."""
+    """An access token. It never changes; another one may have its name later."""
 
     name: str
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
     role: Role
     streams: tuple[str, ...]
-    """Patterns of names."""
+    """Patterns of the names of the streams that the token may use."""
     groups: tuple[str, ...]
     ends_at: Number | None
-    """Wall time, ms since the epoch. Log time stands still while nobody leads: it would give a
-    token more time than was meant.
-    """
+    """End of validity, ms since the epoch: not log time, which stands still without a leader."""
     bytes_per_s: Number | None
     requests_per_s: Number | None
 
@@ -49,7 +47,7 @@ class TokenTable:
         return self._by_digest.get(digest)
 
     def create(self, token: Token, now_ms: int, feature_level: int) -> Refused | None:
-        """Tokens that have ended go: whoever draws many for short times need not clean up."""
+        """Add a token and drop the ended ones, so that short-lived tokens need no clean-up."""
         kept = [old for old in self.dump() if old.ends_at is None or old.ends_at > now_ms]
         if any(token.name == old.name or token.digest == old.digest for old in kept):
             detail = f"name: there is a token {token.name}: revoke it, or take another name"

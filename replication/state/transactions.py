@@ -29,15 +29,11 @@ from .stream import Stream
 
 WINDOW_MS = 24 * 3600 * 1000
 REMEMBERED_PARTS_MAX = LIMITS["transactions"].most
-"""Appends and commits of all transactions remembered, each of which counts as two more: 100,000 of
-the smallest.
-"""
+"""Weight of all remembered transactions (`Transacted.weight`): 100,000 of the smallest."""
 
 
 class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the receipt of a transaction is made of, beside the command itself: a repeat brings
-    that again.
-    """
+    """The facts of a transaction from which, with the repeated command, its receipt is made."""
 
     log_time: int
     term: int
@@ -45,11 +41,11 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
     digest: bytes
     first_offsets: tuple[int, ...]
     timestamps: tuple[int, ...]
-    """Of the appends, as are the offsets."""
+    """Timestamp of each append, in the order of `first_offsets`."""
     high_watermarks: tuple[int, ...]
-    """Of the commits' streams, right after."""
+    """High watermark of each commit's stream, right after the transaction."""
     stream_ids: tuple[int, ...] = ()
-    """Of the appends' streams; none from versions that did not note them."""
+    """Number of each append's stream; empty in the checkpoints of older builds."""
 
     @classmethod
     def of(
@@ -75,7 +71,7 @@ class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def parts(self) -> tuple[int, int]:
-        """How many appends and commits there were."""
+        """The numbers of appends and of commits."""
         return len(self.first_offsets), len(self.high_watermarks)
 
     @property
@@ -92,10 +88,10 @@ class TransactionTable:
     def __init__(self) -> None:
         self._entries: OrderedDict[str, Transacted] = OrderedDict()
         self.weight = 0
-        """Parts of all, each transaction being two more."""
+        """Sum of the transactions' weights: each one's parts plus two."""
 
     def repeat(self, command: Transact, log_time: int) -> Transacted | Refused | None:
-        """The first use of its key, a refusal if that was another one, None if there was none."""
+        """Return the first use of the key, a refusal if that differed, or None if it is new."""
         known = self._entries.get(command.key) if command.key is not None else None
         if known is None or known.log_time < log_time - WINDOW_MS:
             return None
@@ -114,7 +110,7 @@ class TransactionTable:
             self.weight -= entries.popitem(last=False)[1].weight
 
     def date_back(self, now: int) -> None:
-        """No transaction was done later than `now`."""
+        """Move all log times that are later than `now` back to it."""
         for key, done in reversed(self._entries.items()):
             if done.log_time <= now:
                 break
@@ -125,7 +121,7 @@ class TransactionTable:
 
     @property
     def oldest_at(self) -> int:
-        """Log time of the oldest one; 0 if there is none."""
+        """Log time of the oldest transaction; 0 if there is none."""
         return self._oldest().log_time if self._entries else 0
 
     def dump(self) -> list[Row]:
@@ -138,7 +134,7 @@ class TransactionTable:
 
 
 class Trial:
-    """Judges a transaction part by part, each by what those before it would do. Changes nothing."""
+    """A dry run of a transaction: each part is judged by what those before it would do."""
 
     def __init__(
         self, streams: Mapping[str, Stream], producers: ProducerTable, groups: GroupTable
@@ -151,7 +147,7 @@ class Trial:
         """Sequence of the newest batch by producer, epoch and stream."""
 
     def refusal_of(self, command: Transact) -> Refused | None:
-        """Why the whole is refused; its facts `part` and `part_index` name what is to blame."""
+        """Return the refusal of the whole, if any; `part` and `part_index` name the culprit."""
         if command.producer is not None:
             refusal = self._producers.refusal_of_end(command.producer)
             if refusal is not None:
@@ -176,7 +172,7 @@ class Trial:
         return None
 
     def _jobs(self, done: DoneJobs, *, is_anew: bool) -> Refused | None:
-        """`is_anew`: a commit has let go of the workers' records."""
+        """Judge finished jobs; `is_anew` if a commit before them has dropped their queue."""
         if done.stream not in self._streams:
             return unknown_stream(done.stream)
         queue = self._groups.jobs.find(done.group, done.stream)
@@ -214,7 +210,7 @@ class Trial:
             )
         repeat = self._producers.repeat(append.producer, stream.id, append.digest)
         if isinstance(repeat, Appended):
-            # Whether the rest was done with it nobody knows: a whole is known by its key only.
+            # Refused, not answered: only an Idempotency-Key tells whether the rest was done too.
             return IdempotencyConflict(
                 f"sequence {sequence} was appended before", first_offset=repeat.first_offset
             )

@@ -1,1 +1,1 @@
-"""TLS between nodes, and towards clients: certificates, and bounds for those who knock."""
+"""TLS between nodes and towards clients: certificates, and bounded handshakes."""

@@ -21,10 +21,10 @@ logger = logging.getLogger(__name__)
 
 NODE_URI: Final = "cute:node:"
 LOOK_S: Final = 5.0
-"""Time between two looks at the files."""
+"""Time between two checks of the files."""
 DAY_S: Final = 86_400
 WARNING_S: Final = 30 * DAY_S
-"""So long before its end a certificate is warned of, once a day."""
+"""Time before a certificate's end from which a warning is logged once a day."""
 REFUSED_S: Final = 600.0
 """Time between two errors about a certificate that everybody refuses."""
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
@@ -32,7 +32,7 @@ _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 
 
 class BadCertificate(ValueError):
-    """The text says which setting, which file, and what is wrong with it."""
+    """A TLS file is unusable; the message names the setting, the file and the fault."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,54 +40,52 @@ class TlsFiles:
     """Paths of PEM files."""
 
     cert: str
-    """The node's certificate, then those between it and the CA."""
+    """File with the node's certificate, then the intermediate ones up to the CA."""
     key: str
     ca: str
 
 
 @dataclass(frozen=True, slots=True)
 class Contexts:
-    """What connections begin with. Those that are open keep what they began with."""
+    """The TLS contexts for new connections; open connections keep theirs."""
 
     to_clients: ssl.SSLContext
-    """Takes connections of clients."""
+    """Context that accepts clients."""
     from_nodes: ssl.SSLContext
-    """Takes connections of other nodes, which have to show a certificate of the CA."""
+    """Context that accepts other nodes, which have to show a certificate of the CA."""
     to_nodes: ssl.SSLContext
-    """Connects to other nodes; whoever uses it compares `node_named_by`."""
+    """Context that connects to other nodes; its user has to compare `node_named_by`."""
     to_http: ssl.SSLContext
-    """Connects to other nodes as a client does, by host name."""
+    """Context that connects to other nodes as a client does, by host name."""
     ends: Mapping[str, float]
-    """When the files' certificates end, seconds since the epoch, by setting."""
+    """End of each file's certificate, seconds since the epoch, by setting."""
     fault: str = ""
-    """Why others refuse them: they have ended, or are not valid yet. Empty if nobody does."""
+    """The reason that peers refuse the certificate's dates; empty if they are valid."""
 
 
 class Certificates:
-    """Use `current` anew for each connection."""
+    """A node's TLS files and their contexts. Read `current` anew for each connection."""
 
     def __init__(self, files: TlsFiles, node: str, host: str) -> None:
-        """`host` is what clients and other nodes call `node` by. Raises BadCertificate."""
+        """Load the files of `node`, whose host name is `host`. Raises BadCertificate."""
         self._files = files
         self._node = node
         self._host = host
         self._seen = self._contents()
         self.current = self._load()
         self._refused = ""
-        """What was logged last of new files that are not good."""
+        """The fault last logged about new files."""
         self._warned_at = 0.0
         self._warn()
 
     def move(self, other: Certificates) -> None:
-        """Use the files of `other` from now on. Raises BadCertificate if other nodes would refuse
-        them, and take what is in use.
-        """
+        """Use the files of `other`. BadCertificate if they are out of date and ours are not."""
         if other.current.fault and not self._is_refused():
             raise BadCertificate(other.current.fault)
         self._files, self._seen, self.current = other._files, other._seen, other.current
 
     async def watch(self) -> None:
-        """Look at the files for ever."""
+        """Check the files every `LOOK_S`, for ever."""
         while True:
             await asyncio.sleep(LOOK_S)
             await asyncio.to_thread(self.look)
@@ -112,7 +110,7 @@ class Certificates:
         self._warn()
 
     def _is_refused(self) -> bool:
-        """Does everybody refuse what is in use, by its dates?"""
+        """Return whether the certificates in use are refused for their dates."""
         current = self.current
         return bool(current.fault) or min(current.ends.values()) <= time.time()
 
@@ -137,12 +135,12 @@ class Certificates:
         return tuple(_read(setting, path) for setting, path in named.items())
 
     def _load(self) -> Contexts:
-        """Make contexts of the files, and have them meet each other, as they will elsewhere."""
+        """Make contexts of the files, and try them in a handshake with each other."""
         to_clients = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
         to_clients.minimum_version = ssl.TLSVersion.TLSv1_2
         from_nodes = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
         from_nodes.verify_mode = ssl.CERT_REQUIRED
-        from_nodes.num_tickets = 0  # who comes again shows its certificate again
+        from_nodes.num_tickets = 0  # no session resumption: every connection shows a certificate
         to_nodes = self._with_certificate(ssl.PROTOCOL_TLS_CLIENT)
         to_nodes.check_hostname = False
         to_http = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -170,8 +168,10 @@ class Certificates:
         to_clients: ssl.SSLContext,
         to_http: ssl.SSLContext,
     ) -> tuple[dict[str, Any], str]:
-        """Return this node's certificate, and why others refuse it, if only for its dates: a node
-        that starts with an old one has to be there when the new one comes. Raises BadCertificate.
+        """Return this node's certificate, and the fault of its dates, if any.
+
+        Other faults raise BadCertificate. These do not: a node that starts with an expired
+        certificate has to be running when the new one comes.
         """
 
         def meet() -> dict[str, Any]:

@@ -1,9 +1,9 @@
-"""Connections that are accepted, until both ends have shaken hands.
+"""Accepted connections, until their TLS handshake is complete.
 
-What strangers can hold is bounded: so many handshakes are under way on a port, and the oldest one
-makes room for the next; none takes longer than `HANDSHAKE_S`. Whoever speaks no TLS is found out by
-the first byte. A handshake takes as long as many messages: one begins in each turn of the event
-loop, so that a hundred that come together do not keep a leader from being heard.
+Strangers' resources are bounded: at most `HANDSHAKES_MAX` are under way on a port, and the oldest
+one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection without TLS is
+recognised by the first byte. A handshake takes as long as many messages: one begins in each turn of
+the event loop, so that a hundred that come together do not keep a leader from being heard.
 """
 
 from __future__ import annotations
@@ -21,24 +21,24 @@ from .protocol import TlsProtocol
 BACKLOG: Final = 1024
 """Connections that the system keeps until they are accepted."""
 ACCEPTED_MAX: Final = 16
-"""At a time. When no more files may be opened, asyncio fails so often, and sets as many timers."""
+"""Connections accepted at a time. Out of descriptors, asyncio fails and sets a timer for each."""
 HANDSHAKES_MAX: Final = 256
-"""Under way at a time on a port."""
+"""Handshakes under way on one port, at most."""
 HANDSHAKE_S: Final = 10.0
 CLOSING_S: Final = 5.0
-"""So long the other end has to say that it has heard of the end, too."""
+"""Time that the other end has to confirm a TLS shutdown."""
 _HANDSHAKE_RECORD: Final = 22
 """The first byte of a connection that speaks TLS."""
 _SOCKET_BYTES: Final = 256 * 1024
 
 SpeaksClear: TypeAlias = Callable[[asyncio.Transport, bytes], None]
-"""Takes a connection over that speaks no TLS, with its first bytes."""
+"""Takes over a connection that speaks no TLS, with its first bytes."""
 
 
 async def listen(
     accept: Callable[[], asyncio.BaseProtocol], host: str, port: int
 ) -> asyncio.Server:
-    """Have `accept` make the protocol of each connection. Raises OSError.
+    """Listen, with `accept` as the protocol factory. Raises OSError.
 
     asyncio has one number for how many connections the system keeps and how many it accepts at a
     time; a flood needs two.
@@ -65,7 +65,7 @@ async def stop_listening(server: asyncio.Server) -> None:
 
 
 class Handshakes:
-    """Those under way on one port."""
+    """The handshakes under way on one port."""
 
     def __init__(self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear) -> None:
         self.context = context
@@ -73,7 +73,7 @@ class Handshakes:
         self.buffer = bytearray(_SOCKET_BYTES)
         self._under_way: dict[asyncio.Transport, asyncio.TimerHandle] = {}
         self._answers: dict[asyncio.Transport, Callable[[], None]] = {}
-        """Of those under way, what is to be done when it is their turn."""
+        """The first step of each handshake that waits for its turn."""
         self._is_answering = False
 
     def begin(self, transport: asyncio.Transport) -> None:
@@ -109,7 +109,7 @@ class Handshakes:
 
 
 class Knocking(asyncio.Protocol):
-    """An accepted connection; `inside` takes it over when hands are shaken."""
+    """An accepted connection; `inside` takes it over after the handshake."""
 
     def __init__(self, handshakes: Handshakes, inside: asyncio.BaseProtocol) -> None:
         self._handshakes = handshakes
@@ -150,8 +150,9 @@ class Knocking(asyncio.Protocol):
 
 
 class _Wrapped(TlsProtocol):
-    """All of a port share one buffer, because what was received is deciphered at once: asyncio's
-    256 KiB for each would be too much for thousands.
+    """A server's TLS protocol that shares one receive buffer with all of its port.
+
+    Received bytes are deciphered at once, and asyncio's 256 KiB each are too much for thousands.
     """
 
     def __init__(

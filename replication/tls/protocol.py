@@ -9,15 +9,16 @@ from collections.abc import Callable
 from typing import Any, Final, cast
 
 RECORD_BYTES: Final = 16 * 1024
-"""So much is enciphered as one piece at most."""
+"""Size of the largest TLS record."""
 UNREAD_S: Final = 30.0
-"""So long a node may take to read what had come when the other end closed the connection."""
+"""Time left for reading received data after the other end has closed the connection."""
 
 
 class TlsProtocol(SSLProtocol):
-    """asyncio calls a dozen functions of its own for each message that comes, and seven for each
-    that goes; with small appends they are most of what TLS costs. A message in one piece takes
-    three here, unless others wait before it. Everything else is left to asyncio.
+    """asyncio's TLS protocol, with a fast path for a message in one piece.
+
+    asyncio makes a dozen calls for each message received and seven for each one sent, which is most
+    of what TLS costs small appends. Here it takes three, unless other messages wait.
     """
 
     max_size = RECORD_BYTES
@@ -96,20 +97,20 @@ class TlsProtocol(SSLProtocol):
 
 async def connect(
     accept: Callable[[], asyncio.BaseProtocol],
-    place: tuple[str, int],
+    address: tuple[str, int],
     context: ssl.SSLContext | None,
 ) -> None:
-    """Connect to `place`, by TLS if there is a context, and return when hands are shaken.
+    """Connect to `address`, by TLS if there is a context, and return after the handshake.
 
-    Raises OSError; ValueError if the place cannot be an address.
+    Raises OSError; ValueError if it cannot be an address.
     """
     loop = asyncio.get_running_loop()
     if context is None:
-        await loop.create_connection(accept, *place)
+        await loop.create_connection(accept, *address)
         return
     shaken: asyncio.Future[None] = loop.create_future()
     transport, _ = await loop.create_connection(
-        lambda: TlsProtocol(loop, accept(), context, shaken, server_hostname=place[0]), *place
+        lambda: TlsProtocol(loop, accept(), context, shaken, server_hostname=address[0]), *address
     )
     try:
         await shaken

@@ -284,7 +284,7 @@ async def test_a_long_list_of_groups_is_made_in_pieces(orders) -> None:
     groups = orders.replica.groups
     names = [f"g{number:05}" for number in range(5_000)]
     for name in names:
-        groups._machine.groups.places.put(name, "orders", Position(0))
+        groups._machine.groups.position_table.put(name, "orders", Position(0))
     assert max([len(some) async for some in groups.all()]) <= 200
     listed = (await orders.call("GET", "/v1/groups", status=200))["groups"]
     assert [each["name"] for each in listed] == names

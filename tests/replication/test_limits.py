@@ -10,7 +10,7 @@ from cute_logger.replication.calls.limits import uses
 from cute_logger.replication.errors import LimitReached, ProducerExpired
 from cute_logger.replication.state import groups, producers
 from cute_logger.replication.state.commands import RaiseLevel
-from cute_logger.replication.state.positions import Hindmost, Position
+from cute_logger.replication.state.positions import LowestOffset, Position
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from support.applied import Applied, lower
 from support.group_feed import GroupFeed
@@ -80,7 +80,7 @@ def test_a_producer_with_too_many_streams_is_told_what_helps_it(
 def test_with_too_many_streams_in_all_the_idlest_producer_is_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(producers, "PLACES_MAX", 3)
+    monkeypatch.setattr(producers, "PAIRS_MAX", 3)
     feed = GroupFeed()
     for producer_id in (1, 2):
         for stream in "st":
@@ -97,7 +97,7 @@ def test_with_too_many_streams_in_all_the_idlest_producer_is_forgotten(
 def test_the_hindmost_group_is_known_whatever_the_others_do(
     steps: list[tuple[str, int | None]],
 ) -> None:
-    hindmost, positions = Hindmost(), dict[str, Position]()
+    hindmost, positions = LowestOffset(), dict[str, Position]()
     hindmost._KNOWN, hindmost._KNOWN_MAX = 2, 4
     for group, offset in steps:
         positions[group] = Position(offset)

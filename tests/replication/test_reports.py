@@ -118,9 +118,9 @@ def test_builds_that_report_nothing_are_told_nothing_and_count_while_connected(
 def test_a_node_hears_from_another_one_who_is_a_member(world: World) -> None:
     world.introduce()
     world.members["n2"].add(3, INITIAL_MEMBERS.put(Member("n3", "n3", 0)))
-    assert not world.members["n1"].may_be("n3")
+    assert not world.members["n1"].may_be_member("n3")
     world.pass_time(TELL_S)
-    assert world.members["n1"].may_be("n3")
+    assert world.members["n1"].may_be_member("n3")
 
 
 def test_who_hears_no_leader_for_long_knows_it(world: World) -> None:

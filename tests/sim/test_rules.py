@@ -605,7 +605,7 @@ def _anybody_is_enough(patch: pytest.MonkeyPatch) -> None:
 
 
 def _nobody_looks_for_data(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Bootstrap, "keepers", lambda self: [])
+    patch.setattr(Bootstrap, "with_data", lambda self: [])
 
 
 def _votes_counted_twice(patch: pytest.MonkeyPatch) -> None:
@@ -775,14 +775,14 @@ def _nobody_listens(patch: pytest.MonkeyPatch) -> None:
 
 def _any_disk_is_seated(patch: pytest.MonkeyPatch) -> None:
     def seat(self: RaftCore) -> None:
-        self._seated = set(self._others)
+        self._counted = set(self._others)
 
-    patch.setattr(RaftCore, "_seat", seat)
+    patch.setattr(RaftCore, "_update_counted", seat)
     patch.setattr(RaftCore, "introduced", lambda self, peer, disk_id: None)
 
 
 def _only_the_newest_list(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Members, "may_be", lambda self, node: self.newest.get(node) is not None)
+    patch.setattr(Members, "may_be_member", lambda self, node: self.newest.get(node) is not None)
 
 
 def _learners_are_always_ready(patch: pytest.MonkeyPatch) -> None:

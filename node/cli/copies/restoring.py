@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 
 from ....replication.config import Address, ReplicaConfig
-from ....replication.engine.forced_recovery import Recovery, found_anew
+from ....replication.engine.forced_recovery import Recovery, bootstrap_anew
 from ....replication.engine.recovery import open_folder
 from ....storage.errors import WrongFormat
 from ....storage.filesystem import OS_FILES, FileSystem
@@ -66,7 +66,7 @@ def build(
         with closing(open_folder(config, files)) as recovered:
             if roll_forward is not None:
                 roll_forward.append_to(recovered)
-            done = found_anew(recovered, cluster, f"{place.url}/{backup.label}", files=files)
+            done = bootstrap_anew(recovered, cluster, f"{place.url}/{backup.label}", files=files)
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
             files.sync_folder(path)

@@ -210,7 +210,7 @@ def _places(state: State) -> Mapping[str, list[GroupPlace]]:
     groups = state.machine.groups
     jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
     found = defaultdict[str, list[GroupPlace]](list)
-    for group, stream, position in groups.places.rows():
+    for group, stream, position in groups.position_table.rows():
         if position.offset is not None:
             found[stream].append(
                 GroupPlace(group, *jobs.get((group, stream), (position.offset, [])))

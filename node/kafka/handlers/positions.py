@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from ....replication.errors import UnknownGroup
-from ....replication.partitions import place_of
+from ....replication.partitions import split_partition
 from ....replication.types import OffsetCommit
 from ..calls import Call, each_once
 from ..protocol.errors import (
@@ -119,7 +119,7 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
     if refused:
         return answer | {"error": refused}
     known = _known(call, group) | {
-        place_of(stream): {"error": UNSTABLE_OFFSET_COMMIT}
+        split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
         for name, stream in held
         if name == group and call.caller.may("read", stream=stream)
     }
@@ -150,7 +150,7 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
     except UnknownGroup:
         return {}
     return {
-        place_of(each.stream): {
+        split_partition(each.stream): {
             "offset": each.offset,
             "leader_epoch": -1 if each.leader_epoch is None else each.leader_epoch,
             "metadata": each.metadata,

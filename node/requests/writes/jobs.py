@@ -18,7 +18,7 @@ import msgspec
 from ....common.headers import from_stored, mapping_of, pairs_of, to_stored
 from ....common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from ....common.units import MiB
-from ....replication.calls.jobs import silent
+from ....replication.calls.jobs import without_report
 from ....replication.errors import DiskFull, LeaseLost, Refused
 from ....replication.replica import Replica
 from ....replication.search.parts import size_of
@@ -110,7 +110,7 @@ class WorkerCall:
             if handed.records or not taken.jobs:
                 return handed
             # All of them are gone or dead letters: there may be more.
-            work = silent(work)
+            work = without_report(work)
 
     async def _fail(self, failed: Failed) -> list[ReturnedJobs]:
         """Make dead letters of failed jobs without attempts left; return the jobs to try again."""
@@ -182,7 +182,7 @@ class WorkerCall:
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
         ]
         done = [LeasedJobs(lease, gone)]
-        work = replace(silent(self._work), take=0, done=done, returned=returned)
+        work = replace(without_report(self._work), take=0, done=done, returned=returned)
         await self._replica.jobs.work(work, wait_s=0.0, timeout_s=self._timeout_s)
 
     async def _make_dead_letters(self, to: DeadLetters, jobs: LeasedJobs, error: str) -> list[int]:

@@ -117,7 +117,7 @@ class GroupModel:
         """A node that has applied `index` shows what the log made of it up to there."""
         shown = {
             (group, stream): (position.offset, position.lease and position.lease.id)
-            for group, stream, position in table.places.rows()
+            for group, stream, position in table.position_table.rows()
         }
         due = {
             place: (held.offset, held.lease)

@@ -13,7 +13,7 @@ from typing import Any
 import xxhash
 
 from ....storage.batches.record import Record, decode_rows, encode_records
-from ...engine.guards import Placed
+from ...engine.guards import AppendCondition
 from ...errors import ConditionFailed, OutcomeUnknown, ReplicationError
 from ...state.commands import AppendBatch, Command, CreateStream
 from ...types import NoRecord, Receipt
@@ -99,7 +99,7 @@ class Claimer(Caller):
         assert node.process is not None
         conditions = []
         if claim.since is not None:
-            conditions = [Placed(STREAM, NoRecord(claim.key, claim.since), None)]
+            conditions = [AppendCondition(STREAM, NoRecord(claim.key, claim.since), None)]
         try:
             size = len(command.body)
             answer(await node.process.writes.call_if(command, size, conditions, TIMEOUT_S))

@@ -5,7 +5,7 @@ The leader reads the stream and offers what it finds (`OfferJobs`); apply decide
 
 - A record is *open* from when it was offered until it is done. All below the first open one is
   done: that is the group's offset, as any group has one.
-- Who takes records has them to itself for a time. After that others get them; until somebody does,
+- A worker has its records to itself for a time. After that others get them; until one does,
   the first one may still say that they are done.
 - Records of one key are handed out in their order, each when the one before it is done.
 - Of those that may be handed out the oldest come first.
@@ -31,7 +31,7 @@ from ..stream import Stream
 from .queue import JobQueue, OpenJob
 
 OPEN_SHARE = 1_000
-"""A group may have so many open in a stream, however many others have, from feature level 6 on."""
+"""Open jobs that a queue may have, however many others have; from feature level 6 on."""
 ROWS_PER_SECTION = 1_000
 
 
@@ -55,7 +55,7 @@ class JobTable:
         return self._queues.get((group, stream))
 
     def begin(self, group: str, stream: str, start: int) -> JobQueue:
-        """The group's queue; one that begins at `start` if it has none."""
+        """Return the group's queue, making one that begins at `start` if it has none."""
         queue = self._queues.get((group, stream))
         if queue is None:
             queue = self._queues[group, stream] = JobQueue(start)
@@ -65,12 +65,12 @@ class JobTable:
         self._queues.pop((group, stream), None)
 
     def counts(self, now: int) -> JobCounts:
-        """Of all queues."""
+        """Return the counts of all queues together."""
         found = [astuple(queue.counts(now)) for queue in self._queues.values()]
         return JobCounts(*map(sum, zip(*found, strict=True))) if found else JobCounts(0, 0, 0, 0)
 
     def lags(self, streams: Mapping[str, Stream], now: int) -> dict[str, dict[str, int]]:
-        """How far behind workers are, by stream and group."""
+        """Return the workers' lags by stream and group."""
         found: dict[str, dict[str, int]] = {}
         for (group, stream), queue in self._queues.items():
             found.setdefault(stream, {})[group] = queue.lag(streams[stream].next_offset, now)
@@ -80,7 +80,7 @@ class JobTable:
         return [stream for _, stream in self._queues]
 
     def room(self, queue: JobQueue, feature_level: int) -> int:
-        """How many more records it may have open."""
+        """Return how many more jobs `queue` may have open."""
         own = LIMITS["open_jobs"].most_at(feature_level) - len(queue.open)
         in_all = LIMITS["open_jobs_in_all"].most_at(feature_level) - self.open_count
         if feature_level >= 6:
@@ -93,14 +93,14 @@ class JobTable:
         return sum(len(each.open) for each in self._queues.values())
 
     def fullest(self) -> tuple[int, tuple[str, str]]:
-        """The most open records of one queue, with its group and stream."""
-        counts = ((len(queue.open), place) for place, queue in self._queues.items())
+        """Return the largest number of open jobs in one queue, with its group and stream."""
+        counts = ((len(queue.open), key) for key, queue in self._queues.items())
         return max(counts, default=(0, ("", "")))
 
     # ---- the checkpoint
 
     def dump(self) -> list[tuple[str, str, int, dict[int, OpenJob]]]:
-        """In an instant, for `sections_of`."""
+        """Copy the queues quickly, for `sections_of`."""
         return [
             (group, stream, queue.read_to, queue.open.copy())
             for (group, stream), queue in self._queues.items()

@@ -14,12 +14,12 @@ from ...types import LeasedJobs, ReturnedJobs
 from ..commands import OfferJobs, Timestamp, WorkJobs
 
 STALE_MAX = 1_000
-"""Offsets in the heaps that are out of date, beyond as many as are open."""
+"""Stale offsets that the heaps may hold, beyond as many as there are open jobs."""
 NO_DOUBT = 0
 UNCOUNTED = 1
-"""A worker fell silent that had not said whether it had begun the record: no attempt yet."""
+"""The doubt after a worker fell silent without having begun the job: no attempt yet."""
 COUNTED = 2
-"""All workers that fell silent with the record are in its attempts."""
+"""The doubt once every worker that fell silent with the job is counted in its attempts."""
 
 
 class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -28,16 +28,16 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     key: Number
     """Digest of the record's key; 0: it has none."""
     free_at: Number
-    """Nobody gets it before: somebody has it until then, or it is delayed."""
+    """Time before which nobody gets the job: the end of its lease, or of its delay."""
     attempts: Number = 0
     lease: Number = 0
-    """Under which it was handed out last; 0: never, or it was given back."""
+    """The lease under which the job was last handed out; 0 if never, or if it was given back."""
     member: str = ""
     taken_at: Timestamp = 0
-    """When it was handed out last, ms since the epoch, for people to read; 0: not known."""
+    """Time of the last hand-out, ms since the epoch, for people to read; 0 if unknown."""
     is_begun: bool = True
-    """Its worker began it, as far as is known: silence is the end of an attempt. Always so below
-    feature level 6, as is the next.
+    """True if the worker began the job, so that its silence ends an attempt. Always True below
+    feature level 6, where `doubt` is always NO_DOUBT.
     """
     doubt: Number = NO_DOUBT
 
@@ -47,24 +47,24 @@ class JobQueue:
 
     def __init__(self, start: int) -> None:
         self.read_to = start
-        """Everything below it is open or done."""
+        """Offset below which every record is open or done."""
         self.open: dict[int, OpenJob] = {}
-        """By offset, in order."""
-        # All that follows is made of `open`. The heaps may hold what is out of date, too.
+        """The open jobs by ascending offset."""
+        # The other fields are derived from `open`. The heaps may hold stale offsets too.
         self._free: list[int] = []
-        """Offsets that may be handed out."""
+        """Heap of the offsets that may be handed out."""
         self._later: list[tuple[int, list[int]]] = []
-        """Times, and the offsets that may be handed out by then."""
+        """Heap of times, each with the offsets that may be handed out from then on."""
         self._later_count = 0
-        """Of these offsets."""
+        """Number of offsets in `_later`."""
         self._lines: dict[int, list[int]] = {}
-        """By key, its open records: all but the first are blocked."""
+        """Open offsets by key digest; all but the first of a key are blocked."""
         self._long_lines: set[int] = set()
-        """Keys that have blocked ones."""
+        """Key digests that have blocked jobs."""
         self._leased_count = 0
-        """Open records that a worker has, or had when it fell silent."""
+        """Number of open jobs that a worker has, or had when it fell silent."""
         self._told_at: int | None = None
-        """What `free_at` said when `has_news` was asked last."""
+        """The result of `free_at` at the last call of `has_news`."""
 
     @property
     def done_to(self) -> int:
@@ -72,29 +72,29 @@ class JobQueue:
 
     @property
     def free_count(self) -> int:
-        """How many may be handed out, about: nothing in apply may depend on it."""
+        """Approximate number of free jobs: nothing in apply may depend on it."""
         return len(self._free)
 
     def free_at(self) -> int | None:
-        """When another one may be handed out, at the earliest."""
+        """Return the earliest time at which another job may become free."""
         return self._later[0][0] if self._later else None
 
     def has_news(self) -> bool:
-        """May one be handed out, or sooner than when this was last asked?"""
+        """Return whether a job is free, or becomes free sooner than at the last call."""
         at, told_at = self.free_at(), self._told_at
         self._told_at = at
         return bool(self._free) or (at is not None and (told_at is None or at < told_at))
 
     def held(self, now: int) -> OpenJob | None:
-        """A record that some worker has, if there is one."""
+        """Return a job that some worker has, if there is one."""
         return next((job for job in self.open.values() if job.lease and job.free_at > now), None)
 
     # ---- changes
 
     def offer(self, offer: OfferJobs, room: int, now: int) -> None:
-        """Take in what is new of it, `room` records at most."""
+        """Open the offered records that are new, `room` of them at most."""
         if offer.start > self.read_to:
-            return  # what was to come before it never came
+            return  # an earlier offer was lost: this one would leave a gap
         for offset, key, delay_ms in offer.records:
             if offset < self.read_to:
                 continue
@@ -111,7 +111,7 @@ class JobQueue:
         self.read_to = max(self.read_to, offer.end)
 
     def _add(self, offset: int, job: OpenJob) -> bool:
-        """Returns whether it waits for no other one of its key."""
+        """Open a job, and return whether it is the first of its key."""
         self.open[offset] = job
         self._leased_count += job.lease > 0
         if not job.key:
@@ -123,7 +123,7 @@ class JobQueue:
         return len(line) == 1
 
     def _put_off(self, free_at: int, offsets: list[int]) -> None:
-        """Have `look` find them by then."""
+        """Have `look` free these offsets at `free_at`."""
         if offsets:
             heappush(self._later, (free_at, offsets))
             self._later_count += len(offsets)
@@ -131,7 +131,7 @@ class JobQueue:
     def take(
         self, command: WorkJobs, lease: int, now: int, until: int, *, has_suspects: bool
     ) -> dict[int, OpenJob]:
-        """Hand out as many records as the worker wants, at most; returns them by their offsets."""
+        """Hand out up to as many jobs as the worker wants, and return them by offset."""
         taken: dict[int, OpenJob] = {}
         while len(taken) < command.take and self._free:
             offset = heappop(self._free)
@@ -153,12 +153,12 @@ class JobQueue:
         return taken
 
     def has(self, lease: int, offset: int) -> bool:
-        """Was it handed out under this lease, and to nobody since?"""
+        """Return whether the job was handed out under this lease, and to nobody since."""
         job = self.open.get(offset)
         return job is not None and lease > 0 and job.lease == lease
 
     def finish(self, done: LeasedJobs) -> list[int]:
-        """Returns those that somebody else has now. One that is done already is no error."""
+        """Finish jobs, again or not; return the offsets that another worker has now."""
         lost = []
         for offset in done.offsets:
             if self.has(done.lease, offset):
@@ -168,9 +168,7 @@ class JobQueue:
         return lost
 
     def keep(self, kept: LeasedJobs, until: int) -> list[int]:
-        """Returns those that somebody else has now. One that a transaction ended meanwhile is no
-        error.
-        """
+        """Extend the jobs that are not done; return the offsets that another worker has now."""
         own, lost = [], []
         for offset in kept.offsets:
             if self.has(kept.lease, offset):
@@ -182,7 +180,7 @@ class JobQueue:
         return lost
 
     def begin(self, begun: LeasedJobs) -> list[int]:
-        """Returns those that are not the worker's: it must not begin them."""
+        """Mark jobs as begun, and return the offsets that the worker has lost and must skip."""
         lost = []
         for offset in begun.offsets:
             if self.has(begun.lease, offset):
@@ -208,7 +206,7 @@ class JobQueue:
         self._put_off(free_at, own)
 
     def _remove(self, offset: int) -> None:
-        """A record that may be handed out, or was."""
+        """Close a job that is first of its key, and unblock the next one."""
         job = self.open.pop(offset)
         self._leased_count -= job.lease > 0
         if not job.key:
@@ -223,7 +221,7 @@ class JobQueue:
             del self._lines[job.key]
 
     def refresh(self, now: int, log_start_offset: int) -> None:
-        """Before anything else: what time it is, and which records there are."""
+        """Drop trimmed jobs and free the due ones; called before any other change."""
         for offset in [*takewhile(lambda each: each < log_start_offset, self.open)]:
             self._remove(offset)
         self.read_to = max(self.read_to, log_start_offset)
@@ -232,7 +230,7 @@ class JobQueue:
         self.look(now)
 
     def look(self, now: int) -> None:
-        """Find what may be handed out by now, and leave no time at which nothing happens."""
+        """Free the jobs that are due by `now`, and drop stale times from the head of `_later`."""
         while self._later:
             at, offsets = self._later[0]
             while offsets:
@@ -257,13 +255,13 @@ class JobQueue:
             if self._add(offset, job):
                 self._put_off(job.free_at, [offset])
 
-    # ---- looking
+    # ---- queries
 
     def _blocked(self) -> set[int]:
         return {offset for key in self._long_lines for offset in self._lines[key][1:]}
 
     def lag(self, next_offset: int, now: int) -> int:
-        """Records that are due and that no worker has. Behind a delayed one of its key none is."""
+        """Count due records that no worker has; none is due behind a delayed one of its key."""
         count = max(0, next_offset - self.read_to) + self.counts(now).free
         for key in self._long_lines:
             first, *others = (self.open[offset] for offset in self._lines[key])
@@ -272,7 +270,7 @@ class JobQueue:
         return count
 
     def counts(self, now: int) -> JobCounts:
-        """Takes time for those that are free and blocked alone."""
+        """Count the jobs by state, in time that grows only with the free and blocked ones."""
         due = {*self._free}
         heads = [0]
         while heads:
@@ -288,7 +286,7 @@ class JobQueue:
         return JobCounts(len(free), taken, delayed, blocked)
 
     def describe(self, now: int, first: int, count: int) -> list[JobInfo]:
-        """Up to `count` open records from offset `first` on."""
+        """Describe up to `count` open jobs from offset `first` on."""
         blocked = self._blocked()
         rows = ((offset, job) for offset, job in self.open.items() if offset >= first)
         return [
@@ -305,12 +303,12 @@ class JobQueue:
 
 
 def _judged(job: OpenJob) -> tuple[int, int]:
-    """Return the attempts at a record with the one that begins now, and the doubt about it."""
+    """Return a job's attempts, including the one that begins now, and the doubt about it."""
     if not job.lease:  # its last worker gave it back, if there was one
         return job.attempts + 1, job.doubt
     if not job.is_begun:
         return job.attempts, job.doubt or UNCOUNTED
-    # That it silenced one worker for sure is reason enough to count the one before it, too.
+    # A job that silenced one worker for sure has likely silenced the one before: count both.
     return job.attempts + 1 + (job.doubt == UNCOUNTED), COUNTED
 
 

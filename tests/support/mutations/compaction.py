@@ -45,4 +45,4 @@ def _(patch: pytest.MonkeyPatch) -> None:
     def sizes(state: LogState) -> dict[SegmentName, int]:
         return {SegmentName(base): size for base, size in state.segments}
 
-    patch.setattr(install, "_sizes", sizes)
+    patch.setattr(install, "segment_sizes", sizes)

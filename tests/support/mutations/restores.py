@@ -26,7 +26,7 @@ RESTORED = Mode(
 )
 
 
-@mutation("a restored cluster gives out numbers again", "forced_recovery._found", RESTORED)
+@mutation("a restored cluster gives out numbers again", "forced_recovery._bootstrap", RESTORED)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(forced_recovery, "GIVEN_SINCE", 0)
 

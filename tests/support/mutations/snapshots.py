@@ -72,7 +72,7 @@ def put_in_place_by_half(patch: pytest.MonkeyPatch) -> None:
             files.rename(fetched, checkpoint.path_in(folder.path))
             files.sync_folder(folder.path)
             for path in install._pieces(files, folder):
-                install._place(files, path)
+                install._install_piece(files, path)
 
     patch.setattr(recovery, "finish_install", finish)
 
