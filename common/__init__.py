@@ -1,1 +1,1 @@
-"""Values that clients, nodes and files write alike: times, sizes, headers, texts."""
+"""Values with one spelling in clients, nodes and files: times, sizes, headers, text."""

@@ -1,15 +1,13 @@
-"""Headers that a mapping of names to text cannot hold: Kafka's may be bytes or null, and a name may
-be there several times.
+"""Record headers that a mapping of names to text cannot hold.
 
-Such headers are kept as a mapping all the same. It shows bytes that are no UTF-8 as `\\xff`, null
-as an empty text, and of one name the last value; and one header more, `cute-header-list`, has all
-pairs in their order, as JSON:
+Kafka's header values may be bytes or null, and a name may repeat. Such headers are stored as a
+mapping all the same: bytes that are not UTF-8 show as `\\xff`, null as "", a repeated name with its
+last value. One more header, `cute-header-list`, has all pairs in order, as JSON:
 
     {"hop": "b", "cute-header-list": '[["hop","a"],["hop","b"]]'}
 
-So they are stored, merged and sent like others, also by nodes and clients that know nothing of such
-a list: to these it is one header more. It counts only beside the mapping that shows it. Who has
-changed a header without knowing the list has said what the headers are now.
+Nodes and clients that do not know that header store, merge and send it like any other. It counts
+only while the mapping matches it: if such a client has changed a header, the mapping wins.
 """
 
 from __future__ import annotations
@@ -23,11 +21,11 @@ M = TypeVar("M", bound=Mapping[str, str])
 
 HEADER_LIST: Final = "cute-header-list"
 HeaderList: TypeAlias = Sequence[tuple[str, str | bytes | None]]
-"""Names and values, in their order: a value is text, bytes that are no UTF-8, or None."""
+"""Header names and values in order; a value is text, bytes that are not UTF-8, or None."""
 
 
 class ShownHeaders(dict[str, str]):
-    """A mapping that lacks something of a record's headers; `pairs` has all of them."""
+    """A lossy view of a record's headers as a mapping; `pairs` has them in full."""
 
     def __init__(self, pairs: HeaderList) -> None:
         super().__init__((name, _shown(value)) for name, value in pairs)
@@ -35,9 +33,9 @@ class ShownHeaders(dict[str, str]):
 
 
 def mapping_of(pairs: object) -> dict[str, str]:
-    """Return pairs of name and value as a mapping, `ShownHeaders` if that loses something.
+    """Return (name, value) pairs as a mapping: a `ShownHeaders` if a plain one would lose some.
 
-    Bytes may also stand as in JSON, `{"b64": …}`. Raises TypeError, ValueError.
+    Bytes may be given in their JSON form, `{"b64": …}`. Raises TypeError, ValueError.
     """
     if not isinstance(pairs, Sequence):
         raise TypeError(f"header_list: a list of pairs is wanted, not {type(pairs).__name__}")
@@ -47,9 +45,9 @@ def mapping_of(pairs: object) -> dict[str, str]:
 
 
 def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
-    """Return the headers of a record that may bring them in both forms.
+    """Return the headers of a record that may give them both as a mapping and as pairs.
 
-    Raises ValueError if they differ, and what `mapping_of` raises.
+    Raises ValueError if the two differ, and what `mapping_of` raises.
     """
     found = mapping_of(pairs)
     if headers and headers != found:
@@ -58,14 +56,14 @@ def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
 
 
 def pairs_of(headers: Mapping[str, str]) -> HeaderList:
-    """Return all headers. Of a mapping that was changed since it was read, what it says now."""
+    """Return all headers as pairs; for a mapping changed since it was read, its own items."""
     if isinstance(headers, ShownHeaders) and headers == ShownHeaders(headers.pairs):
         return headers.pairs
     return list(headers.items())
 
 
 def to_stored(headers: M) -> M | dict[str, str]:
-    """Return headers as they are kept and sent."""
+    """Return headers as they are stored and sent: with HEADER_LIST where it is needed."""
     if not isinstance(headers, ShownHeaders):
         return headers
     text = json.dumps(in_json(headers.pairs), ensure_ascii=False, separators=(",", ":"))
@@ -73,7 +71,7 @@ def to_stored(headers: M) -> M | dict[str, str]:
 
 
 def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
-    """Return headers as they were before `to_stored`."""
+    """Undo `to_stored`; a HEADER_LIST that does not match the mapping stays a plain header."""
     text = headers.get(HEADER_LIST)
     if text is None:
         return headers
@@ -86,7 +84,7 @@ def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
-    """Return pairs as JSON has them."""
+    """Return header pairs in their JSON form: bytes become `{"b64": …}`."""
     return [
         (name, {"b64": base64.b64encode(value).decode()} if isinstance(value, bytes) else value)
         for name, value in pairs
@@ -96,7 +94,7 @@ def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
 def _checked(pair: object) -> tuple[str, str | bytes | None]:
     if not isinstance(pair, list | tuple) or len(pair) != 2 or not isinstance(pair[0], str):
         raise TypeError(f"header_list: pairs of a name and a value are wanted, not {pair!r}")
-    # Of the exact types: subclasses are not packed.
+    # `str.__str__` gives an exact str: the encoders refuse subclasses.
     name, value = str.__str__(pair[0]), pair[1]
     if isinstance(value, dict) and [*value] == ["b64"]:
         value = base64.b64decode(value["b64"], validate=True)

@@ -3,7 +3,7 @@
     1769860800000, 2026-01-31T12:00:00Z     as records have them; ISO 8601
     @1769860800                             seconds since the epoch, as `date +%s` prints them
     -10m, 10 minutes ago, now               the same in every time zone
-    09:00, yesterday, yesterday 09:00       in a time zone of their own, as 09:00Z, or the process's
+    09:00, yesterday, yesterday 09:00       with a time zone, as in 09:00Z, or in the process's
 
 Nothing is guessed: 01/02/2026 is a day in January to some and in February to others.
 """
@@ -19,11 +19,11 @@ from typing import Final
 from .units import parse_span_ms, plain, shown
 
 END_MS: Final = 2**63 - 1
-"""Later than any record."""
+"""A timestamp later than any record's, in ms."""
 SECONDS_END: Final = 10**10
-"""As seconds since the epoch in 2286, as ms in April 1970."""
+"""The bound below which a number looks like seconds: 2286 as seconds, April 1970 as ms."""
 NOT_BEFORE: Final = "cute-not-before"
-"""A record's header with the time before which no worker gets it, as `due_ms` reads it."""
+"""The header with the time before which no worker gets a record; `due_ms` parses it."""
 _YEAR_10000_MS: Final = 253_402_300_800_000
 
 _ISO: Final = "2026-01-31T12:00:00Z"
@@ -34,26 +34,23 @@ _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNOR
 
 
 class Local(IntEnum):
-    """Which times without a zone are taken for times of this process's own zone."""
+    """The kinds of time that, given without a zone, are read in this process's zone."""
 
     NONE = 0
     WORDS = 1
-    """`yesterday` and `09:00`. Dates that programs make are often in UTC and do not say so."""
+    """Only `yesterday` and `09:00`: dates that programs make are often in UTC without saying so."""
     ALL = 2
 
 
 def parse_place(text: str, local: Local = Local.NONE) -> int:
-    """Return what `parse_moment` returns, or one of a stream's two ends."""
+    """Return the ms since the epoch of a point in time, or of a stream's `start` or `end`."""
     ends = {"start": 0, "earliest": 0, "end": END_MS, "latest": END_MS}
     word = text.strip().lower()
     return ends[word] if word in ends else parse_moment(text, local)
 
 
 def parse_moment(text: str, local: Local = Local.NONE) -> int:
-    """Return the milliseconds since the epoch that `text` means, 0 for all that is earlier.
-
-    Raises ValueError saying what is wrong.
-    """
+    """Return the ms since the epoch that `text` means, at least 0. Raises ValueError."""
     short = plain(text)
     if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
         ms = int(short[1:]) * 1000 if short[0] == "@" else int(short)
@@ -77,7 +74,7 @@ def _is_span(text: str) -> bool:
 
 
 def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = parse_moment) -> int:
-    """Return the milliseconds that the argument `name` means; raises TypeError and ValueError."""
+    """Return the ms since the epoch that argument `name` means. Raises TypeError, ValueError."""
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise ValueError(
@@ -101,15 +98,14 @@ def is_not_before(name: str) -> bool:
 
 
 def due_header(headers: Mapping[str, object]) -> str | None:
-    """Return the name that NOT_BEFORE has in `headers`, None if it is not there."""
+    """Return the spelling of NOT_BEFORE in `headers`, None if they lack it."""
     return NOT_BEFORE if NOT_BEFORE in headers else next(filter(is_not_before, headers), None)
 
 
 def due_ms(text: object) -> int:
-    """Return the milliseconds since the epoch of a time that is kept as text.
+    """Return the ms since the epoch of a time that is stored as text. Raises ValueError.
 
-    That is ms, or ISO 8601 with a time zone: what counts from now, or from today, would be another
-    time whenever it is read. Raises ValueError.
+    Only ms and ISO 8601 with a zone are taken: a relative time would move with every read.
     """
     if not isinstance(text, str):
         raise ValueError(f"{text!r} is no text")
@@ -139,17 +135,17 @@ def moment_text(ms: int) -> str:
 
 
 def looks_like_seconds(ms: int) -> bool:
-    """Is `ms` early in 1970, but as seconds a time from 2001 to 2286?"""
+    """Tell whether `ms` is early in 1970 but, read as seconds, a time from 2001 to 2286."""
     return 10**9 <= ms < SECONDS_END
 
 
 def is_doubtful(ms: int) -> bool:
-    """Is `ms` early in 1970, or after 9999, as seconds and microseconds of today would be?"""
+    """Tell whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
     return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
 
 
 def _dated(text: str, short: str, local: Local) -> datetime:
-    """Return the point in time of a day, with its zone."""
+    """Parse a date or a time of day into a datetime with a zone; `short` is `plain(text)`."""
     on_day = _ON_DAY.fullmatch(short) if short else None
     try:
         moment = _iso(short, text) if on_day is None else _on_day(text, *on_day.groups())
@@ -173,9 +169,9 @@ def _iso(
     text: str,
     examples: str = f"{_ISO} (`date -Is` prints it so), yesterday 09:00Z or -10m",
 ) -> datetime:
-    """Return an ISO 8601 time. Its zone may be `UTC`, or have lost its plus in a URL.
+    """Parse ISO 8601. The zone may be `UTC`, or have lost its plus in a URL.
 
-    Raises ValueError about `text`, of which it is all or a part, with `examples` of what is taken.
+    `short` is all or part of `text`. Raises ValueError that quotes `text` and gives `examples`.
     """
     zoned = re.sub(" ?(UTC|GMT|Z)$", "+00:00", short, flags=re.IGNORECASE)
     zoned = re.sub("(:[0-9.]+) ([0-9]{2}:?[0-9]{2})$", r"\1+\2", zoned)
@@ -186,7 +182,7 @@ def _iso(
 
 
 def _in_own_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
-    """Return `moment` of this process's zone. A day begins when its first hour does."""
+    """Return `moment` in this process's zone; refuse an hour that clocks repeat or skip."""
     first, second = (moment.replace(fold=fold).astimezone() for fold in (0, 1))
     if first != second and not is_day:
         either = f"{first.isoformat()} or {second.isoformat()}"

@@ -1,6 +1,6 @@
 """Text as people and their tools save it: with a byte-order mark, in UTF-16, gzipped.
 
-All text that `cute` and nodes read comes through `plain`: records' lines, settings, secrets.
+All text that `cute` and nodes read goes through `plain`: records' lines, settings, secrets.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from pathlib import Path
 from typing import Final
 
 PIECE_BYTES: Final = 256 * 1024
-"""The most that is unpacked at a time, whatever a file holds."""
+"""The most bytes decompressed at a time, whatever a file holds."""
 
 PEM_BYTES_MAX: Final = 16 << 20
-"""Of certificates: some systems have thousands of them in a file."""
+"""The size limit of a certificate file: some systems keep thousands in one."""
 
 GZIP: Final = b"\x1f\x8b\x08"
 _GZIP_WINDOW: Final = 16 + zlib.MAX_WBITS
@@ -30,7 +30,7 @@ _PACKED: Final = {
     b"\x04\x22\x4d\x18": ("packed with lz4", "lz4cat"),
     b"PK\x03\x04": ("a zip archive, as .xlsx is, too", "funzip"),
 }
-"""What is not unpacked here, by its first bytes: its name, and the program that unpacks it."""
+"""Formats that are refused, by magic bytes: a description, and the program that unpacks them."""
 _BEGINNINGS: Final = (GZIP, codecs.BOM_UTF8, *_UTF16, *_PACKED)
 
 
@@ -38,22 +38,24 @@ class NoPlainText(ValueError):
     """The text cannot be read; the message says what it is instead, or what is wrong with it."""
 
     def __init__(self, message: str, program: str | None = None) -> None:
-        """`program` makes text of it."""
         super().__init__(message)
         self.program = program
+        """The program that turns the input into text, if one is known."""
 
 
 def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[bytes]:
-    """Yield the text in `chunks` as UTF-8 without a mark, each piece as soon as its bytes came.
+    """Yield the text in `chunks` as UTF-8 without a byte-order mark, each piece as it arrives.
 
-    What is neither packed nor marked passes as it is, whatever it holds. `forms` gets the names of
-    what was found and undone. Raises NoPlainText.
+    Input that is neither compressed nor marked passes unchanged, whatever it holds. The names of
+    the encodings that were undone are appended to `forms`. Raises NoPlainText.
     """
     forms = [] if forms is None else forms
-    first, rest = _beginning(iter(chunks))
+    rest = iter(chunks)
+    first = _beginning(rest)
     if first.startswith(GZIP):
         forms.append("gzip")
-        first, rest = _beginning(_unzipped(chain([first], rest)))
+        rest = _unzipped(chain([first], rest))
+        first = _beginning(rest)
     for beginning, (name, program) in _PACKED.items():
         if first.startswith(beginning):
             raise NoPlainText(f"it is {name}", program)
@@ -67,10 +69,7 @@ def plain(chunks: Iterable[bytes], forms: list[str] | None = None) -> Iterator[b
 
 
 def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = None) -> bytes:
-    """Return the text of a small file, `~` being the home folder.
-
-    Raises OSError, and NoPlainText also if it is too long.
-    """
+    """Return the text of a small file; `~` is expanded. Raises OSError, NoPlainText."""
     text = b""
     with Path(path).expanduser().open("rb") as file:
         for piece in plain(iter(lambda: file.read(PIECE_BYTES), b""), forms):
@@ -82,40 +81,40 @@ def read_plain(path: str, bytes_max: int = 1 << 20, forms: list[str] | None = No
 
 @contextmanager
 def plain_file(path: str) -> Iterator[str]:
-    """Yield a path by which libraries find the text of a small file, that of a copy if need be.
+    """Yield the path of a small file's plain text, for libraries: a temporary copy if need be.
 
-    Raises as `read_plain` does.
+    Raises OSError, NoPlainText.
     """
     forms: list[str] = []
     text = read_plain(path, PEM_BYTES_MAX, forms)
     plain_path = os.path.expanduser(path)
-    if not forms and os.path.isfile(plain_path):  # what a pipe had is gone
+    if not forms and os.path.isfile(plain_path):  # a pipe cannot be read twice
         yield plain_path
         return
-    from tempfile import NamedTemporaryFile  # every command would pay for it
+    from tempfile import NamedTemporaryFile  # here, to keep it out of every command's start
 
-    with NamedTemporaryFile() as copy:  # nobody else may read it
+    with NamedTemporaryFile() as copy:  # mode 0600: the text may be a private key
         copy.write(text)
         copy.flush()
         yield copy.name
 
 
-def _beginning(chunks: Iterator[bytes]) -> tuple[bytes, Iterator[bytes]]:
-    """Return the first bytes, as many as it takes to know them, and what comes behind them."""
+def _beginning(chunks: Iterator[bytes]) -> bytes:
+    """Consume and return the first chunks, as many as it takes to recognise the format."""
     first = b""
     for chunk in chunks:
         first += chunk
         if not any(known.startswith(first) and known != first for known in _BEGINNINGS):
             break
-    return first, chunks
+    return first
 
 
 def _unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
-    """Unpack gzip, also several files of it one behind the other."""
+    """Decompress gzip, several concatenated members too."""
     unpacker, is_within = zlib.decompressobj(_GZIP_WINDOW), False
     try:
         for chunk in chunks:
-            while is_within or chunk.strip(b"\0"):  # zeros behind a file are padding
+            while is_within or chunk.strip(b"\0"):  # zeros after a member are padding
                 piece = unpacker.decompress(
                     chunk if is_within else chunk.lstrip(b"\0"), PIECE_BYTES
                 )

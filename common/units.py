@@ -1,7 +1,7 @@
 """Sizes and durations as people and programs write them: `64MiB`, `1.5GB`, `7 days`, `1h30m`.
 
 `Ki`, `Mi`, `Gi`, `Ti` are powers of 1024; `K`, `M`, `G`, `T` are powers of 1000; a `B` may follow.
-Case does not matter, but for `M` in durations: some take it for minutes, others for months.
+Case does not matter, except for `M` in durations: some take it for minutes, others for months.
 A number without a unit is bytes, or milliseconds.
 """
 
@@ -39,18 +39,18 @@ _PART: Final = re.compile(
 )
 _ISO: Final = re.compile(r"P((?:[0-9.]+[YMWD])*)(?:T((?:[0-9.]+[HMS])+))?", re.ASCII)
 _LOOKALIKES: Final = {0xFF01 + n: 0x21 + n for n in range(94)} | {0x2212: "-"}
-"""Full-width letters and digits, and the minus sign of typesetters."""
+"""Translation to ASCII of full-width letters and digits, and of the typographic minus."""
 
 
 def shown(text: str) -> str:
-    """Return `text` for a message: in quotes, and its beginning if it is long."""
+    """Quote `text` for a message, cut to 60 characters."""
     return repr(text if len(text) <= 60 else f"{text[:59]}…")
 
 
 def plain(text: str) -> str:
-    """Return `text` with ASCII for what looks like it, and single spaces of the ordinary kind.
+    """Return `text` with lookalikes as ASCII and all white space as single spaces.
 
-    Raises ValueError if it is too long for a number and its unit, or a time.
+    Raises ValueError above 100 characters: no size, duration or time is that long.
     """
     if len(text) > 100:
         raise ValueError(f"{shown(text)} is too long")
@@ -67,7 +67,7 @@ def parse_duration_ms(text: str) -> int:
     short = plain(text)
     iso = _ISO.fullmatch(short)
     if iso is not None:
-        short = iso[1] + (iso[2] or "").lower()  # before the T an M is months
+        short = iso[1] + (iso[2] or "").lower()  # an M means months before the T, minutes after it
     if re.search("[0-9] ?M($|[^A-Za-z])", short):
         raise ValueError(f"{shown(text)} may be minutes or months: write min, or days")
     if re.search("[0-9] ?(mo|mon|months?|y|yrs?|years?)$", short, re.IGNORECASE):
@@ -95,9 +95,9 @@ def parse_count(text: str) -> int:
 
 
 def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
-    """Return the sum of parts such as `1h` and `30m`, each of a smaller unit than the one before.
+    """Return the sum of parts such as `1h` and `30m`, whose units must descend.
 
-    It is rounded to a whole number, but not to 0.
+    The sum is rounded to a whole number, but never to 0. `short` is `plain(text)`.
     """
     if re.search("[0-9],[0-9]", short):
         raise ValueError(
@@ -106,7 +106,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     number = short.removeprefix("-")
     parts = _PART.findall(number)
     sizes = [units.get(unit.lower(), 0) for _, _, unit in parts]
-    # Half a byte, or the 1.5 of somebody who means GB.
+    # A fraction without a unit is refused: it is half a byte, or somebody forgot the GB.
     is_bare = any(not unit and (fraction or len(parts) > 1) for _, fraction, unit in parts)
     is_whole = bool(parts) and not _PART.sub("", number)
     if not is_whole or is_bare or 0 in sizes or sizes != sorted(set(sizes), reverse=True):
@@ -115,6 +115,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     for (whole, fraction, _), size in zip(parts, sizes, strict=True):
         scale = 10 ** len(fraction)
         scaled = int(whole + fraction) * size
+        # Integer arithmetic, rounding half up: a float would lose digits of a large size.
         total += (2 * scaled + scale) // (2 * scale) or (1 if scaled else 0)
     if total > _NUMBER_MAX:
         raise ValueError(f"{shown(text)} is too large")
@@ -122,12 +123,12 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
 
 
 def size_text(count: int) -> str:
-    """Return bytes as people write them, exactly."""
+    """Format a size in bytes exactly, in the largest unit that divides it: `64MiB`."""
     return _text(count, {"TiB": 1024 * GiB, "GiB": GiB, "MiB": MiB, "KiB": KiB}, "")
 
 
 def duration_text(ms: int) -> str:
-    """Return milliseconds as people write them, exactly."""
+    """Format a duration in ms exactly, in the largest unit that divides it: `7d`."""
     return _text(ms, {"d": 86_400_000, "h": 3_600_000, "s": 1000}, "ms")
 
 
@@ -139,7 +140,7 @@ def _text(number: int, units: dict[str, int], smallest: str) -> str:
 
 
 def about_size(size: int) -> str:
-    """`size` bytes as people say it: `3.2 GiB`."""
+    """Format a size in bytes, rounded: `3.2 GiB`."""
     for unit, one in (("TiB", 1024 * GiB), ("GiB", GiB), ("MiB", MiB), ("KiB", KiB)):
         if abs(size) >= one:
             return f"{_about(size / one)} {unit}"
@@ -147,7 +148,7 @@ def about_size(size: int) -> str:
 
 
 def about_duration(duration_ms: int) -> str:
-    """A duration as people say it, without what does not matter: `7 days`, `90 min`, `2.5 s`."""
+    """Format a duration in ms, rounded: `7 days`, `90 min`, `2.5 s`."""
     for unit, one, until in (("ms", 1, 1000), ("s", 1000, 120), ("min", 60_000, 120)):
         if abs(duration_ms) < until * one:
             return f"{_about(duration_ms / one)} {unit}"
@@ -156,5 +157,5 @@ def about_duration(duration_ms: int) -> str:
 
 
 def _about(number: float) -> str:
-    """Three digits, or all that a larger number has before its point."""
+    """Format a number with three digits, or with all those before its point if it has more."""
     return f"{number:.3g}" if abs(number) < 999.5 else f"{number:.0f}"
