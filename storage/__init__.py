@@ -1,25 +1,13 @@
 """One node's records on one node's disk: synchronous, one writer, no network, no Raft.
 
 `Log` with `LogConfig`, `Record`, `compact` and the errors is a library by itself: `README.md` shows
-it. `DESIGN.md` has a section for each folder, in the order in which they explain each other.
+it. `DESIGN.md` has a section for each folder.
 """
 
 from __future__ import annotations
 
-from .batches.batch import (
-    BATCH_BYTES_MAX,
-    BATCH_HEADER_SIZE,
-    Batch,
-    build_batch,
-    parse_batch,
-)
-from .batches.record import (
-    Record,
-    StoredRecord,
-    decode_records,
-    encode_records,
-    record_size,
-)
+from .batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, build_batch, parse_batch
+from .batches.record import Record, StoredRecord, decode_records, encode_records, record_size
 from .compaction.compact import compact
 from .errors import (
     BadCopy,

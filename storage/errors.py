@@ -3,17 +3,17 @@
     StorageError
     ├── CorruptBatch         these bytes are no batch
     │   ├── IncompleteBatch  they end too early: torn, or not all read yet
-    │   └── UnpacksTooLarge  their body stands for more than is allowed
-    ├── Damaged              a file lacks or garbles bytes that were vouched for
-    │   └── DamagedBatch     … a batch of a segment: names the offset to mend from
-    ├── BadCopy              what was offered in the place of damaged batches is not that
+    │   └── UnpacksTooLarge  their body decompresses to more than is allowed
+    ├── Damaged              a file lacks or garbles bytes that were known durable
+    │   └── DamagedBatch     … a batch of a segment: names the offset to repair from
+    ├── BadCopy              the bytes offered for a repair do not belong there
     ├── FolderLocked         another process has the folder
     ├── WrongFormat          the folder belongs to another version or another node
     ├── OffsetOutOfRange     outside of what the log holds
-    └── Poisoned             an earlier write failed; only opening anew helps
+    └── Poisoned             an earlier write failed; only reopening helps
 
-A `CorruptBatch` judges bytes, a `Damaged` judges a file: only who knows what was promised about a
-file (a checkpoint, a later batch) can turn the first into the second.
+A `CorruptBatch` judges bytes, a `Damaged` judges a file. Only code that knows how much of a file
+was durable (from a checkpoint, or a later batch) can turn the first into the second.
 """
 
 from __future__ import annotations
@@ -34,17 +34,17 @@ class CorruptBatch(StorageError):
 
 
 class IncompleteBatch(CorruptBatch):
-    """The bytes end before the batch at `position` does; nothing that is there contradicts it."""
+    """The bytes end before the batch at `position` does, but are valid as far as they go."""
 
 
 class UnpacksTooLarge(CorruptBatch):
-    """A compressed body unpacks to more bytes than whoever asked takes."""
+    """A compressed body decompresses to more bytes than the caller allows."""
 
 
 class Damaged(StorageError):
-    """The file `path` lacks or garbles, from `position` on, bytes that were vouched for.
+    """The file `path` lacks or garbles, from `position` on, bytes that were known durable.
 
-    Never cut such a file: what it held was promised to somebody. Repair it from another copy.
+    Never cut such a file: its contents were acknowledged. Repair it from another copy.
     """
 
     def __init__(self, path: str, position: int, reason: str) -> None:
@@ -66,7 +66,7 @@ class DamagedBatch(Damaged):
 
 
 class BadCopy(StorageError):
-    """These bytes do not belong where batches are damaged; nothing was written."""
+    """The bytes offered for a repair do not belong at the damaged place; nothing was written."""
 
 
 class FolderLocked(StorageError):
@@ -100,8 +100,8 @@ class Poisoned(StorageError):
     """An earlier write or fsync of `path` failed with `cause`; what reached the disk is unknown.
 
     A second fsync may succeed although the first one's data was dropped (Rebello et al., "Can
-    Applications Recover from fsync Failures?", USENIX ATC 2020), so nothing is retried: open anew
-    and trust what reads back.
+    Applications Recover from fsync Failures?", USENIX ATC 2020), so nothing is retried: reopen, and
+    trust only what reads back.
     """
 
     def __init__(self, path: str, cause: BaseException) -> None:

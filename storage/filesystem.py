@@ -1,4 +1,4 @@
-"""The seam between the storage layer and the disk.
+"""The interface between the storage layer and the disk.
 
 All of storage reaches the disk through a `FileSystem`, so that a simulated one can lose power, tear
 writes and run full. `OS_FILES` is the real one. Files and folders are `str` paths joined with "/".
@@ -18,12 +18,14 @@ import os
 import shutil
 import sys
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import closing, contextmanager, suppress
 from typing import Protocol, TypeAlias
 
 from .errors import FolderLocked
 
 Buffer: TypeAlias = bytes | bytearray | memoryview
+
+TEMPORARY_SUFFIX = ".tmp"
 
 _COPY_BYTES = 1024 * 1024
 _BLOCK_BYTES = 4096
@@ -32,8 +34,8 @@ _FILE_MODE = 0o640
 _FOLDER_MODE = 0o750
 
 if sys.platform == "darwin":
-    # macOS has no fdatasync, and its fsync leaves the bytes in the disk's own cache. What was
-    # written through a map may stay behind: only indexes are, which are built anew when wrong.
+    # macOS has no fdatasync, and its fsync leaves the bytes in the disk's own cache. Writes through
+    # a map may be missed: only offset indexes are written so, and they are rebuilt when wrong.
 
     def _sync(fd: int) -> None:
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
@@ -53,7 +55,7 @@ class File(Protocol):
         ...
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
-        """Write all of `buffers` one behind the other; after an OSError any part may be written."""
+        """Write `buffers` consecutively; after an OSError any part of them may be written."""
         ...
 
     def truncate(self, size: int) -> None: ...
@@ -76,18 +78,18 @@ class File(Protocol):
 
 
 class Lock(Protocol):
-    """Held until closed, or until the process ends."""
+    """A file lock, held until it is closed or the process ends."""
 
     def close(self) -> None: ...
 
 
 class FileSystem(Protocol):
-    """A disk, or what passes for one."""
+    """A disk, real or simulated."""
 
     def open(self, path: str, *, create: bool = False) -> File:
         """Open a file for reading and writing.
 
-        Raises FileExistsError if it is there with `create`, FileNotFoundError if not without.
+        Raises FileExistsError with `create` if it exists, FileNotFoundError without if it does not.
         """
         ...
 
@@ -102,7 +104,7 @@ class FileSystem(Protocol):
         ...
 
     def rename(self, source: str, target: str) -> None:
-        """Put `source` in the place of `target`, atomically."""
+        """Rename `source` to `target` atomically, replacing it."""
         ...
 
     def remove(self, path: str) -> None: ...
@@ -124,7 +126,7 @@ class FileSystem(Protocol):
         ...
 
     def disk_bytes(self, path: str) -> int:
-        """Return how large the disk of `path` is."""
+        """Return the total size in bytes of the disk that holds `path`."""
         ...
 
 
@@ -172,7 +174,7 @@ class OsFile:
             raise self._named(error) from None
 
     def _named(self, error: OSError) -> OSError:
-        """Say which file it was: the system does not, where a file is open already."""
+        """Add the file's name to `error`: the kernel gives none for calls on a descriptor."""
         with suppress(OSError):
             error.filename = os.readlink(f"/proc/self/fd/{self._fd}")
         return error
@@ -187,14 +189,14 @@ class OsFile:
 
 
 def _groups(buffers: Sequence[Buffer]) -> Iterator[list[Buffer]]:
-    """Yield the buffers that hold anything, at most as many at a time as one system call takes."""
+    """Yield the non-empty buffers in groups that one `pwritev` takes (IOV_MAX)."""
     filled = [buffer for buffer in buffers if len(buffer)]
     for start in range(0, len(filled), _BUFFERS_MAX):
         yield filled[start : start + _BUFFERS_MAX]
 
 
 def _rest(buffers: list[Buffer], written: int) -> list[Buffer]:
-    """Return what is left of `buffers` behind their first `written` bytes."""
+    """Return what is left of `buffers` after their first `written` bytes."""
     for number, buffer in enumerate(buffers):
         size = len(buffer)
         if written < size:
@@ -203,12 +205,30 @@ def _rest(buffers: list[Buffer], written: int) -> list[Buffer]:
     return []
 
 
-def write_again(file: File, start: int, end: int) -> None:
-    """Write the bytes in [start, end) once more; whoever calls syncs.
+def file_size(files: FileSystem, path: str) -> int:
+    with closing(files.open(path)) as file:
+        return file.size()
 
-    For what an earlier process may have failed to sync. The kernel takes the pages of a failed
-    fsync for clean: they can be read, but the next fsync succeeds without writing them (Rebello et
-    al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
+
+@contextmanager
+def replacing(files: FileSystem, path: str) -> Iterator[File]:
+    """Yield a new file that replaces `path`, atomically and durably, when the block ends."""
+    temporary = path + TEMPORARY_SUFFIX
+    if files.exists(temporary):
+        files.remove(temporary)
+    with closing(files.open(temporary, create=True)) as file:
+        yield file
+        file.sync()  # before the rename, or a power loss may leave the name without the bytes
+    files.rename(temporary, path)
+    files.sync_folder(os.path.dirname(path))
+
+
+def write_again(file: File, start: int, end: int) -> None:
+    """Write the bytes in [start, end) once more; the caller syncs.
+
+    An earlier process may have failed to sync them. The kernel marks the pages of a failed fsync
+    clean: they can be read, but the next fsync succeeds without writing them (Rebello et al., "Can
+    Applications Recover from fsync Failures?", USENIX ATC 2020).
     """
     while start < end:
         data = file.read_at(start, min(end - start, _COPY_BYTES))
@@ -219,9 +239,9 @@ def write_again(file: File, start: int, end: int) -> None:
 def read_around_bad_blocks(
     read_at: Callable[[int, int], bytes], position: int, length: int
 ) -> bytes:
-    """Return what `read_at` does, with zeros for the blocks that the disk cannot read any more.
+    """Read like `read_at`, with zeros for the blocks that the disk cannot read (EIO).
 
-    For who compares a checksum afterwards, which says what they hit. The file must be long enough.
+    The caller's checksums show which data the zeros hit. The file must be long enough.
     """
     try:
         return read_at(position, length)
@@ -242,20 +262,20 @@ def read_around_bad_blocks(
 
 
 def share_owner(path: str) -> None:
-    """Give what root has just made to the owner of the folder that it is in.
+    """Give a file or folder that root has just created to the owner of its parent folder.
 
-    A node runs as a user of its own, who has to open what a command of root has left there.
+    A node runs as a user of its own, and has to open what a command run as root left there.
     """
     if os.geteuid():
         return
     folder = os.stat(os.path.dirname(path) or ".")
     if os.lstat(path).st_uid == 0 and (folder.st_uid or folder.st_gid):
-        with suppress(PermissionError):  # a disk of the network may have a root of its own
+        with suppress(PermissionError):  # a network file system may squash root
             os.chown(path, folder.st_uid, folder.st_gid, follow_symlinks=False)
 
 
 def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
-    """Make a folder and its parents, as `os.makedirs` does, and share the owner with each."""
+    """Create a folder and its parents like `os.makedirs`, with `share_owner` for each."""
     missing, above = list[str](), os.path.abspath(path)
     while not os.path.isdir(above):
         missing.append(above)

@@ -9,4 +9,4 @@ from msgspec import Meta
 NUMBER_MAX = 2**63 - 1
 
 Number: TypeAlias = Annotated[int, Meta(ge=0, le=NUMBER_MAX)]
-"""An index, a term, a position: it fits its field in a file, and what the kernel takes."""
+"""A Raft index, term or position that fits its field in a file, and the kernel's off_t."""

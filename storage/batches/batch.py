@@ -1,7 +1,7 @@
 """A batch: the records of one append, as they lie on disk and travel to peers and readers.
 
-A header of 96 bytes, little-endian, and the body behind it (`record.py`). Nothing in a batch is
-rewritten after it was built, so the checksum covers everything but itself.
+A header of 96 bytes, little-endian, followed by the body (`record.py`). A batch never changes once
+it is built, so the checksum covers everything but itself.
 
     byte  size  field
        0     4  crc             CRC-32C of bytes 4 … size
@@ -22,8 +22,8 @@ rewritten after it was built, so the checksum covers everything but itself.
       80    16  chain           XXH3-128 of the whole previous batch, zeros for the first
       96     …  body, compressed or not
 
-`span` equals `count` unless compaction removed records that were in the range: it makes batches
-anew, from what is left of one or of several, and such a batch may be without any record.
+`span` equals `count` unless compaction removed records from the range. Compaction builds new
+batches from what is left of one or several, and such a batch may have no records.
 """
 
 from __future__ import annotations
@@ -45,11 +45,11 @@ from .record import Row, StoredRecord, decode_rows, decode_sparse_rows
 
 BATCH_HEADER_SIZE: Final = 96
 BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
-"""No batch is larger, and a header that claims more is corrupt."""
+"""The size limit of a batch; a header that claims more is corrupt."""
 VIEW_BYTES_MIN: Final = 2048
-"""Smaller batches are copied when they are read: a view takes 200 bytes, and keeps all it views."""
+"""The size below which a read copies a batch: a view takes 200 bytes and pins its whole buffer."""
 BODY_BYTES_MAX: Final = BATCH_BYTES_MAX - BATCH_HEADER_SIZE
-"""Of a body, compressed or not: what it unpacks to is no larger either."""
+"""The size limit of a body, both compressed and decompressed."""
 NO_PRODUCER: Final = 2**64 - 1
 NO_TIME: Final = -(2**63)
 CHAIN_START: Final = bytes(16)
@@ -58,7 +58,7 @@ MAGIC: Final = int.from_bytes(b"CL", "little")
 VERSION: Final = 1
 
 _MANY: Final = 4
-"""If more than one record in so many is wanted, to decode all of them at once is less work."""
+"""Decoding a whole batch is cheaper once more than one record in this many is wanted."""
 
 _CRC = struct.Struct("<I")
 _REST = struct.Struct("<HBBIIIQqqQQQIQ16s")
@@ -67,7 +67,7 @@ assert _HEADER.size == BATCH_HEADER_SIZE == _CRC.size + _REST.size
 
 
 class Batch(msgspec.Struct, frozen=True, gc=False):
-    """The header's fields, and the bytes they were read from.
+    """A batch: its header's fields, and the bytes they were read from.
 
     A msgspec struct because a reader makes one per batch: a frozen dataclass of 17 fields costs
     four times as much as all the rest of reading a small batch's header.
@@ -90,7 +90,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     sequence: int
     chain: bytes
     data: bytes | memoryview
-    """Header and body, or only the header where it says so. A view keeps alive what it views."""
+    """Header and body; the header alone after `header_only`. A view pins its whole buffer."""
 
     @property
     def body(self) -> memoryview:
@@ -102,20 +102,20 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_dense(self) -> bool:
-        """Is there a record at each of its offsets?"""
+        """True if the batch has a record at each of its offsets."""
         return self.count == self.span
 
     def unpacked(self, bytes_max: int = BODY_BYTES_MAX) -> Buffer:
-        """Return the body as it was before it was compressed. Raises CorruptBatch.
+        """Return the decompressed body.
 
-        UnpacksTooLarge, one of these, tells that it would be more than `bytes_max`.
+        Raises CorruptBatch; its subclass UnpacksTooLarge if the body is above `bytes_max`.
         """
         return unpack(self.codec, self.body, bytes_max)
 
     def records(self, unpacked: Buffer | None = None) -> list[StoredRecord]:
         """Decode the body; raises CorruptBatch if it is not what the header says.
 
-        `unpacked` is for who has unpacked it already.
+        `unpacked` is the decompressed body, if the caller has it already.
         """
         offsets, rows = self.rows(unpacked)
         return [
@@ -126,10 +126,10 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     def records_from(
         self, offset: int, unpacked: Buffer | None = None, *, few: bool = False
     ) -> Iterator[StoredRecord]:
-        """Yield the records at and behind `offset`. Raises as above.
+        """Yield the records from `offset` on. Raises CorruptBatch.
 
-        With `few` each is decoded when it is asked for, and what is wrong behind it is not noticed:
-        faster for the first of many, and slower for all of them.
+        With `few` each is decoded on demand, so a fault in a later one goes unnoticed: faster for
+        the first few records, slower for all of them.
         """
         if few:
             packed = self._packed(unpacked)
@@ -144,11 +144,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
             yield StoredRecord(offsets[at], timestamp, key, value, headers or {})
 
     def records_at(self, offsets: Collection[int]) -> list[StoredRecord]:
-        """Return the records at `offsets`, those that are there, and decode no others if they are
-        few.
-
-        Raises CorruptBatch.
-        """
+        """Return the records at `offsets`, skipping those that are absent. Raises CorruptBatch."""
         if _MANY * len(offsets) > self.count:
             wanted, (places, rows) = set(offsets), self.rows()
             return [
@@ -175,7 +171,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         return StoredRecord(self.base_offset + delta, timestamp, key, value, headers or {})
 
     def rows(self, unpacked: Buffer | None = None) -> tuple[Sequence[int], list[Row]]:
-        """Return the records as they lie in the body, and their offsets; raises CorruptBatch."""
+        """Return the records' offsets, and the records as rows. Raises CorruptBatch."""
         body = self.unpacked() if unpacked is None else unpacked
         offsets: Sequence[int]
         if self.is_dense:
@@ -189,11 +185,8 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         return offsets, rows
 
     def newest_timestamp(self) -> int:
-        """Return the largest timestamp of the records, NO_TIME if there is none.
-
-        Where `max_timestamp` is the time of the append, records that brought their own may all be
-        older.
-        """
+        """Return the largest timestamp of the records in ms, NO_TIME if there are none."""
+        # Only if `max_timestamp` is the time of the append may every record be older than it.
         if self.max_timestamp != self.timestamp:
             return self.max_timestamp
         try:
@@ -203,12 +196,12 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         return max((self.timestamp if each is None else each for each in own), default=NO_TIME)
 
     def digest(self) -> bytes:
-        """Return what the next batch carries as its `chain`."""
+        """Return the XXH3-128 of the whole batch, which the next one carries as its `chain`."""
         assert len(self.data) == self.size, "the digest covers the body too"
         return xxh3_128_digest(self.data)
 
     def header_only(self) -> Batch:
-        """Return this batch without its body, for who keeps many."""
+        """Return a copy without the body, cheap to keep in memory."""
         return msgspec.structs.replace(self, data=bytes(self.data[:BATCH_HEADER_SIZE]))
 
 
@@ -228,12 +221,11 @@ def build_batch(
     chain: bytes = CHAIN_START,
     codec: int = CODEC_NONE,
 ) -> Batch:
-    """Put a header before `body`, the `count` records as `encode_records` packs them.
+    """Build a batch around `body`, which holds `count` records as `encode_records` packs them.
 
-    The body is copied, not looked into; with another `codec` it is compressed already
-    (`codec.pack`). Only a batch with a `span` of its own, from compaction, may be without records.
-    Raises ValueError if this one is not, if the batch would pass BATCH_BYTES_MAX, or if a number
-    does not fit its field.
+    The body is copied, not checked; with a `codec` it is compressed already (`codec.pack`). Raises
+    ValueError if the batch has no records and no `span` (which only compaction gives), if it would
+    exceed BATCH_BYTES_MAX, or if a number does not fit its field.
     """
     size = BATCH_HEADER_SIZE + len(body)
     if span is None and count < 1:
@@ -269,10 +261,10 @@ def build_batch(
 
 
 def parse_batch(buffer: Buffer, position: int = 0) -> Batch:
-    """Return the batch that begins at `position`; its data is a view of `buffer`, if it is large.
+    """Return the batch that begins at `position`; a large one's data is a view of `buffer`.
 
     Raises IncompleteBatch if the buffer ends before the batch does, CorruptBatch if the bytes are
-    no batch. Both say position, and no path.
+    no batch. Both carry the position, but no path.
     """
     remaining = len(buffer) - position
     if remaining < BATCH_HEADER_SIZE:
@@ -297,9 +289,7 @@ def parse_batch(buffer: Buffer, position: int = 0) -> Batch:
 
 
 def without_rest(batches: list[Batch]) -> list[Batch]:
-    """Return batches that were read together, without what else was read if that is much: a view
-    keeps all of it in memory.
-    """
+    """Return batches of one read, as copies if their views would pin a much larger buffer."""
     views = [batch.data for batch in batches if isinstance(batch.data, memoryview)]
     if not views or memoryview(views[0].obj).nbytes <= 1.25 * sum(map(len, views)):
         return batches
@@ -307,7 +297,7 @@ def without_rest(batches: list[Batch]) -> list[Batch]:
 
 
 def rechained(batch: Batch, chain: bytes) -> Batch:
-    """Return the batch as it is behind another one."""
+    """Return a copy of the batch with another `chain`, and the checksum to match."""
     header = batch.data[: BATCH_HEADER_SIZE - len(chain)]
     rest = b"".join((header[_CRC.size :], chain))
     crc = crc32c(batch.body, crc32c(rest))
@@ -316,7 +306,7 @@ def rechained(batch: Batch, chain: bytes) -> Batch:
 
 
 def repacked(batch: Batch, body: Buffer) -> Batch:
-    """Return the batch with its records as `unpacked` has returned them."""
+    """Return the batch uncompressed and without its producer; `body` is `batch.unpacked()`."""
     return build_batch(
         body,
         count=batch.count,
@@ -333,7 +323,8 @@ def repacked(batch: Batch, body: Buffer) -> Batch:
 def batch_size(buffer: Buffer, position: int) -> int:
     """Return the size that the header at `position` claims, or raise as `parse_batch` does.
 
-    For who holds the header and must know how much to read; the claim is bounded, not checked.
+    For a caller that has only the header and must know how much to read: the size is within bounds,
+    but no checksum has confirmed it.
     """
     if len(buffer) - position < BATCH_HEADER_SIZE:
         raise IncompleteBatch(None, position, "no whole header")

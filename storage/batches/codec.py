@@ -1,9 +1,10 @@
-"""How the body of a batch is packed: as it is, as one zstd frame, or as one lz4 frame; or it is a
-Kafka batch, kept as it came (`kafka.py`), which unpacks to the same records as a body of ours.
+"""The codecs of a batch's body: none, one zstd frame, one lz4 frame, or a Kafka batch.
+
+A Kafka batch is stored as it came (`kafka.py`), and unpacks to the same rows as a native body.
 
 A zstd frame that needs a window of more than 8 MiB is corrupt; no level below 20 asks for one.
 
-Both libraries give up the GIL while they work.
+Both libraries release the GIL while they work.
 """
 
 from __future__ import annotations
@@ -21,13 +22,13 @@ CODEC_ZSTD: Final = 1
 CODEC_LZ4: Final = 2
 CODEC_KAFKA: Final = 8
 CODECS: Final = MappingProxyType({"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4})
-"""By the names that settings and people use: what our own bodies can be packed with."""
+"""The codecs of native bodies, by the names that settings use."""
 
 ZSTD_LEVEL: Final = 3
 ZSTD_WINDOW_LOG_MAX: Final = 23
 _TINY_BYTES: Final = 64
 _GAIN: Final = 16
-"""What shrinks by less than one part in so many is not worth the unpacking."""
+"""Compression is kept only if it saves one part in this many: less is not worth decompressing."""
 
 
 def codec_name(codec: int) -> str:
@@ -38,7 +39,7 @@ def codec_name(codec: int) -> str:
 
 
 def pack(codec: int, body: bytes) -> tuple[int, bytes]:
-    """Return `body` packed and the codec that says how: CODEC_NONE if packing does not pay."""
+    """Return the codec used and the compressed `body`; CODEC_NONE if compression does not pay."""
     if codec == CODEC_NONE or len(body) < _TINY_BYTES:
         return CODEC_NONE, body
     packed: bytes = (
@@ -50,7 +51,7 @@ def pack(codec: int, body: bytes) -> tuple[int, bytes]:
 
 
 def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
-    """Return what was packed, `bytes_max` at most; what was not packed is `body` itself.
+    """Return the decompressed body, at most `bytes_max` long; an uncompressed one is not copied.
 
     Raises UnpacksTooLarge, and CorruptBatch for anything but one whole frame of a known codec.
     """

@@ -1,10 +1,10 @@
-"""What a compressed frame stands for: zstd, lz4, gzip and snappy, each unpacked within a limit.
+"""Bounded decompression of zstd, lz4, gzip and snappy.
 
-- One whole frame is taken: what is no frame, ends early or is followed by something is corrupt.
-- Unpacking yields a stated number of bytes at most, whatever a frame claims, and takes memory by
-  what it yields: 8 KB of zstd can stand for 256 MB.
+- The input is exactly one frame: anything else, a short frame or trailing bytes, is corrupt.
+- The output has at most `bytes_max` bytes, and memory follows the output, whatever the frame
+  claims: 8 KB of zstd can stand for 256 MB.
 
-The libraries are imported when they are first needed.
+The libraries are imported on first use.
 """
 
 from __future__ import annotations
@@ -19,16 +19,17 @@ from ..filesystem import Buffer
 
 _ZSTD_MAGIC: Final = b"\x28\xb5\x2f\xfd"
 _LZ4_MAGIC: Final = b"\x04\x22\x4d\x18"
-"""Of an ordinary frame: there are skippable ones, and those of older formats."""
+"""The magic of an ordinary lz4 frame; skippable and legacy frames have others, and are refused."""
 _LZ4_RATIO_MAX: Final = 255
 _GZIP_BITS: Final = 16 + zlib.MAX_WBITS
 _SNAPPY_BLOCKS: Final = b"\x82SNAPPY\0"
-"""Java's clients cut what they compress into blocks, behind this and two numbers of 4 bytes."""
+"""The magic of Java's snappy framing; two 4-byte numbers follow it, then blocks."""
 
 
 def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
-    """Raises UnpacksTooLarge, CorruptBatch; the latter, too, if the frame needs a window larger
-    than 2 ** `window_log_max` bytes.
+    """Decompress one zstd frame whose window is at most 2 ** `window_log_max` bytes.
+
+    Raises UnpacksTooLarge, CorruptBatch.
     """
     library = zstd()
     if bytes(body[:4]) != _ZSTD_MAGIC:
@@ -43,11 +44,11 @@ def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
 
 
 def unpack_lz4(body: Buffer, bytes_max: int) -> bytes:
-    """Raises UnpacksTooLarge, CorruptBatch."""
+    """Decompress one lz4 frame. Raises UnpacksTooLarge, CorruptBatch."""
     if bytes(body[:4]) != _LZ4_MAGIC:
         raise CorruptBatch(None, 0, "lz4: no frame")
     decompressor = lz4().LZ4FrameDecompressor()
-    # It allocates what it may yield.
+    # The library allocates the whole limit up front, so bound it by the best possible ratio.
     yield_max = min(bytes_max + 1, _LZ4_RATIO_MAX * len(body))
     try:
         plain: bytes = decompressor.decompress(body, yield_max)
@@ -57,7 +58,7 @@ def unpack_lz4(body: Buffer, bytes_max: int) -> bytes:
 
 
 def unpack_gzip(body: Buffer, bytes_max: int) -> bytes:
-    """Raises UnpacksTooLarge, CorruptBatch."""
+    """Decompress one gzip member. Raises UnpacksTooLarge, CorruptBatch."""
     decompressor = zlib.decompressobj(_GZIP_BITS)
     try:
         plain = decompressor.decompress(body, bytes_max + 1)
@@ -67,10 +68,7 @@ def unpack_gzip(body: Buffer, bytes_max: int) -> bytes:
 
 
 def unpack_snappy(body: Buffer, bytes_max: int) -> bytes:
-    """Take one snappy text, or blocks of it as Java's clients write them.
-
-    Raises UnpacksTooLarge, CorruptBatch.
-    """
+    """Decompress raw snappy, or Java's blocks of it. Raises UnpacksTooLarge, CorruptBatch."""
     if bytes(body[: len(_SNAPPY_BLOCKS)]) != _SNAPPY_BLOCKS:
         return _unpack_snappy_text(body, bytes_max)
     view, at, parts = memoryview(body), len(_SNAPPY_BLOCKS) + 8, []
@@ -95,6 +93,7 @@ def _unpack_snappy_text(body: Buffer, bytes_max: int) -> bytes:
 
 
 def _checked(plain: bytes, decompressor: Any, bytes_max: int) -> bytes:
+    # Decompressors are asked for one byte above the limit: that byte shows the excess.
     if len(plain) > bytes_max:
         raise UnpacksTooLarge(None, 0, f"unpacks to more than {bytes_max} bytes")
     if not decompressor.eof:

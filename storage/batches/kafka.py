@@ -1,7 +1,7 @@
 """Kafka's record batch, version 2, which is kept as a client sent it (`CODEC_KAFKA`).
 
     byte  size  field, big-endian
-       0     8  base offset         where it is kept: less that of the batch of ours around it
+       0     8  base offset         as stored: relative to that of the enclosing native batch
        8     4  length              bytes behind this field
       12     4  leader epoch        readers get the Raft term
       16     1  magic               2
@@ -17,14 +17,13 @@
       57     4  count
       61     …  records, compressed or not
 
-Whoever takes one from a client calls `parse_kafka_batch`, which looks at the header and the
-checksum. `unpack_kafka` makes the body of it that the same records have when they come otherwise:
-so all who read records read these, too. What is no record in there although the checksum is right
-was sent like that. It is no damage, and nobody stumbles over it: each record of such a batch reads
-as one without key and value, whose header `cute-unreadable` names the reason. Kafka's readers get
-the bytes that came.
+`parse_kafka_batch` checks the header and checksum of a client's batch. `unpack_kafka` converts it
+to the native body of the same records, so that every reader of records can read it. Undecodable
+records under a good checksum were sent that way and are not damage: each reads as a record without
+key and value, whose header `cute-unreadable` names the reason. Kafka's consumers get the original
+bytes.
 
-`kafka_batch.py` is the way back, and `node/requests/writes/kafka_appends.py` shows how all is used.
+`kafka_batch.py` converts the other way; `node/requests/writes/kafka_appends.py` shows the use.
 """
 
 from __future__ import annotations
@@ -45,10 +44,10 @@ from .record import Row, encode_rows, encode_sparse_rows
 
 KAFKA_HEADER_SIZE: Final = 61
 KAFKA_RECORDS_MAX: Final = 100_000
-"""Of one batch: a few bytes can claim to be so many."""
+"""The most records in one batch: a few compressed bytes can claim any number."""
 NO_TIMESTAMP: Final = -1
 UNREADABLE: Final = "cute-unreadable"
-"""The header of records that nobody could decode; its value is the reason, in a word or two."""
+"""The header of records that cannot be decoded; its value is the reason, in a word or two."""
 
 _MAGIC: Final = 2
 _PLACE: Final = struct.Struct(">qiibI")
@@ -63,7 +62,7 @@ _CONTROL: Final = 0b100000
 _RECORD_BYTES_MIN: Final = 7
 _TIMESTAMPS: Final = 2**63
 _WINDOW_LOG_MAX: Final = 27
-"""Of zstd: every level stays below it."""
+"""The largest zstd window, as a power of two: enough for every compression level."""
 
 _Unpack: TypeAlias = Callable[[Buffer, int], Buffer]
 _UNPACK: Final[Mapping[int, tuple[str, _Unpack]]] = MappingProxyType(
@@ -77,7 +76,7 @@ _UNPACK: Final[Mapping[int, tuple[str, _Unpack]]] = MappingProxyType(
 
 
 class BadKafkaBatch(StorageError):
-    """A client's bytes are no batch that can be kept; `code` is Kafka's number of the error."""
+    """A client's bytes are no acceptable batch; `code` is Kafka's error code."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -93,7 +92,7 @@ INVALID_RECORD: Final = 87
 
 
 class KafkaBatch(msgspec.Struct, frozen=True, gc=False):
-    """The header's fields, and the whole batch."""
+    """A Kafka batch: its header's fields, and all its bytes."""
 
     base_offset: int
     length: int
@@ -112,12 +111,12 @@ class KafkaBatch(msgspec.Struct, frozen=True, gc=False):
 
     @property
     def is_dense(self) -> bool:
-        """Is there a record at each offset of the batch of ours?"""
+        """True if there is a record at each offset of the enclosing native batch."""
         return not self.base_offset and self.count == self.last_offset_delta + 1
 
     @property
     def compression(self) -> int:
-        """0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd."""
+        """The compression type: 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd."""
         return self.attributes & _COMPRESSION
 
     @property
@@ -126,12 +125,10 @@ class KafkaBatch(msgspec.Struct, frozen=True, gc=False):
 
 
 def parse_kafka_batch(data: Buffer) -> KafkaBatch:
-    """Return the one batch that `data` is, as a client sent it. Raises BadKafkaBatch.
-
-    Its records are not looked at.
-    """
+    """Check the header and checksum of a client's batch, not its records. Raises BadKafkaBatch."""
     if len(data) <= _CRC_END:
         raise BadKafkaBatch(CORRUPT_MESSAGE, f"{len(data)} bytes are no batch")
+    # The magic comes first: older formats have it at the same byte, in a shorter header.
     if data[16] != _MAGIC:
         raise BadKafkaBatch(
             UNSUPPORTED_FOR_MESSAGE_FORMAT, f"records of format {data[16]}; wanted {_MAGIC}"
@@ -185,7 +182,7 @@ def build_kafka_batch(
     attributes: int = 0,
     producer: tuple[int, int, int] = (-1, -1, -1),
 ) -> bytes:
-    """Put a header before `records`, which are compressed as `attributes` say."""
+    """Build a Kafka batch around `records`, which are compressed as `attributes` say."""
     checked = _CHECKED.pack(
         attributes, last_offset_delta, base_timestamp, max_timestamp, *producer, count
     )
@@ -195,7 +192,7 @@ def build_kafka_batch(
 
 
 def kept_kafka_batch(body: Buffer) -> KafkaBatch:
-    """Return the Kafka batch that a body is. Raises CorruptBatch."""
+    """Return the Kafka batch stored as `body`; it may have holes. Raises CorruptBatch."""
     if len(body) < KAFKA_HEADER_SIZE:
         raise CorruptBatch(None, 0, f"{len(body)} bytes are no Kafka batch")
     batch = header_of(body)
@@ -208,10 +205,10 @@ def kept_kafka_batch(body: Buffer) -> KafkaBatch:
 
 
 def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
-    """Return the body of ours that holds the same records. Raises CorruptBatch.
+    """Return the native body that holds the same records. Raises CorruptBatch.
 
-    Headers that are not all text, each name once, are kept as `common/headers.py` says. A timestamp
-    below 0 is none.
+    Headers that are not text, or repeat a name, are stored as `common/headers.py` says. A negative
+    timestamp counts as none.
     """
     batch = kept_kafka_batch(body)
     try:
@@ -227,7 +224,7 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
 
 
 def _unreadable(batch: KafkaBatch, reason: str) -> bytes:
-    """Return what is read where records should be."""
+    """Return a native body of placeholder records that name the `reason`."""
     row: Row = (None, None, {UNREADABLE: reason}, None)
     if batch.is_dense:
         return encode_rows([row] * batch.count)
@@ -236,7 +233,7 @@ def _unreadable(batch: KafkaBatch, reason: str) -> bytes:
 
 
 def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
-    """Return each record's bytes, its length in front; None if these are no records."""
+    """Return each record's bytes with its length prefix; None if they cannot be decoded."""
     try:
         data = _records_of(batch, bytes_max)
         _rows_of(batch, data)
@@ -251,7 +248,7 @@ def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
 
 
 class _Nonsense(Exception):
-    """No records, in a word or two."""
+    """A batch's records cannot be decoded; the message is the reason, in a word or two."""
 
 
 def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
@@ -270,7 +267,7 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
 
 
 def _rows_of(batch: KafkaBatch, data: bytes) -> tuple[list[Row], list[int]]:
-    """Return the records, and each one's offset less that of the batch."""
+    """Return the records as rows, and their offsets relative to the enclosing batch."""
     rows: list[Row] = []
     deltas: list[int] = []
     at, before = 0, -1
@@ -278,7 +275,7 @@ def _rows_of(batch: KafkaBatch, data: bytes) -> tuple[list[Row], list[int]]:
         for _ in range(batch.count):
             size, at = _number(data, at)
             end = at + size
-            later, at = _number(data, at + 1)
+            later, at = _number(data, at + 1)  # skips the record's unused attributes byte
             delta, at = _number(data, at)
             key, at = _bytes(data, at)
             value, at = _bytes(data, at)
@@ -300,7 +297,7 @@ def _rows_of(batch: KafkaBatch, data: bytes) -> tuple[list[Row], list[int]]:
 
 
 def _number(data: bytes, at: int) -> tuple[int, int]:
-    """Return the varint at `at`, and where it ends."""
+    """Return the zigzag varint at `at`, and where it ends."""
     byte = data[at]
     if byte < 0x80:
         return (byte >> 1) ^ -(byte & 1), at + 1
@@ -334,7 +331,7 @@ def _headers(data: bytes, at: int, count: int) -> tuple[dict[str, str], int]:
     try:
         texts = {name.decode(): value.decode() for name, value in pairs}  # type: ignore[union-attr]
         if len(texts) == count:
-            return texts, at  # as almost always, and in half the time
+            return texts, at  # the usual case, in half the time of the general one
     except (AttributeError, UnicodeDecodeError):
         pass
     named = [(name.decode(errors="backslashreplace"), value) for name, value in pairs]

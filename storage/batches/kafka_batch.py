@@ -1,8 +1,8 @@
 """Batches as Kafka's clients read them.
 
-One that came from a Kafka client goes back as it is, but for its place in the log. Any other is
-made anew of its records, 1 to 3 µs each. What compaction took away is a hole between the records'
-offsets, and a batch of which nothing is left has no records: Kafka's clients know both.
+A batch from a Kafka client goes back as it came, except for its offset and leader epoch. Any other
+is built from its records, at 1 to 3 µs each. Compaction leaves holes between offsets and batches
+without records: Kafka's clients understand both.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from .record import Row
 
 _KEPT_PLACE: Final = struct.Struct(">qi")
 _PLACE: Final = struct.Struct(">qii")
-"""Base offset, length, leader epoch: the checksum begins behind them."""
+"""Base offset, length and leader epoch: the fields that Kafka's checksum does not cover."""
 _EPOCH_MASK: Final = 2**31 - 1
 
 

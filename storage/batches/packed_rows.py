@@ -1,7 +1,7 @@
-"""The records of one body, found but not decoded: who wants few of many pays for few.
+"""The records of one body, located but not decoded, for readers that want few of many.
 
-To find where a record of a body begins costs a third of what decoding it does, and no object that
-stays. That each row is a record is checked when it is decoded, not before.
+Locating a record costs a third of decoding it, and leaves no object behind. A row is validated only
+when it is decoded.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ _sparse_row_decoder = msgspec.msgpack.Decoder(SparseRow)
 
 
 class PackedRows:
-    """The rows of a batch whose offsets cover `span`, each by its number from 0 on."""
+    """The rows of a batch that covers `span` offsets, numbered from 0."""
 
     def __init__(self, body: Buffer, *, count: int, span: int) -> None:
-        """Raises CorruptBatch if `body` is not one array of `count`."""
+        """Locate the rows. Raises CorruptBatch unless `body` is one array of `count` items."""
         try:
             self._rows = _finder.decode(body)
         except msgspec.MsgspecError as error:
@@ -38,15 +38,16 @@ class PackedRows:
         return len(self._rows)
 
     def number_of(self, delta: int) -> int:
-        """Return the number of the first row at or behind the offset `delta`, counted from the
-        batch's; their count if there is none. Raises CorruptBatch.
+        """Return the number of the first row at or after the relative offset `delta`.
+
+        Returns the number of rows if there is none. Raises CorruptBatch.
         """
         if self._is_dense:
             return min(max(0, delta), len(self._rows))
         return bisect_left(range(len(self._rows)), delta, key=lambda number: self.row(number)[0])
 
     def row(self, number: int) -> tuple[int, Row]:
-        """Return the offset of a row, less that of the batch, and the row. Raises CorruptBatch."""
+        """Return a row's offset relative to the batch, and the row. Raises CorruptBatch."""
         packed = self._rows[number]
         try:
             if self._is_dense:

@@ -4,9 +4,8 @@ A body is one msgpack array with an array of four per record, so that a reader n
 
     [ [key: bin | nil, value: bin | nil, headers: {str: str} | nil, timestamp: int | nil], … ]
 
-The offsets of a batch's records ascend by one from its base offset on. If compaction has removed
-some of them (`span` ≠ `count` in the header), each record says where it is: an array of five, whose
-last is its offset less the base offset.
+The offsets of a batch's records ascend by one from its base offset. If compaction has removed some
+(`span` ≠ `count` in the header), each record has a fifth item: its offset minus the base offset.
 
     [ [key, value, headers, timestamp, delta: int], … ]
 
@@ -27,7 +26,7 @@ from ..filesystem import Buffer
 _Timestamp: TypeAlias = Annotated[int, msgspec.Meta(ge=-(2**63), le=2**63 - 1)]
 _Delta: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=2**32 - 1)]
 Row: TypeAlias = tuple[bytes | None, bytes | None, dict[str, str] | None, _Timestamp | None]
-"""Key, value, headers, timestamp."""
+"""A record as a body stores it: key, value, headers, timestamp."""
 SparseRow: TypeAlias = tuple[
     bytes | None, bytes | None, dict[str, str] | None, _Timestamp | None, _Delta
 ]
@@ -38,26 +37,26 @@ _sparse_decoder = msgspec.msgpack.Decoder(list[SparseRow])
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
-    """What a client appends.
+    """A record as a client appends it.
 
     Like `StoredRecord` a msgspec struct: millions are made, and a frozen dataclass takes ten times
     as long to make.
     """
 
     value: bytes | None
-    """None is a tombstone: it deletes the key where a stream is compacted."""
+    """The payload; None makes a tombstone, which deletes the key in a compacted stream."""
     key: bytes | None = None
     headers: Mapping[str, str] = {}
     timestamp: int | None = None
-    """The client's own, ms since the epoch."""
+    """The client's own timestamp, in ms since the epoch."""
 
 
 class StoredRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record in its place in the log."""
+    """A record as it is read from the log, with its offset."""
 
     offset: int
     timestamp: int
-    """ms since the epoch: the record's own if it had one, else that of its batch."""
+    """The record's own timestamp, else its batch's, in ms since the epoch."""
     key: bytes | None
     value: bytes | None
     headers: Mapping[str, str]
@@ -78,7 +77,7 @@ def encode_rows(rows: Sequence[Row]) -> bytes:
 
 
 def encode_sparse_rows(rows: Sequence[SparseRow]) -> bytes:
-    """Return the body of a batch whose records do not follow each other without a hole."""
+    """Return the body of a batch with holes between its offsets."""
     return _encoder.encode([(row[0], row[1], row[2] or None, row[3], row[4]) for row in rows])
 
 
@@ -94,9 +93,9 @@ def decode_rows(body: Buffer) -> list[Row]:
 
 
 def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:
-    """Return the same with each record's offset less that of the batch, which covers `span`.
+    """Return the rows of a batch with holes, each with its offset relative to the batch.
 
-    Raises CorruptBatch, also if the offsets do not ascend or pass the batch's end.
+    Raises CorruptBatch, also if the offsets do not ascend or reach `span`.
     """
     try:
         rows = _sparse_decoder.decode(body)
@@ -124,7 +123,7 @@ def record_size(record: Record) -> int:
 
 
 def row_size(row: tuple[bytes | None, bytes | None, Mapping[str, str] | None, int | None]) -> int:
-    """Return what `record_size` does of a record in pieces."""
+    """Return the `record_size` of a record given as a row."""
     key, value, headers, _ = row
     size = len(key or b"") + len(value or b"")
     if headers:

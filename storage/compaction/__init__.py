@@ -1,1 +1,1 @@
-"""Write segments again without the records that newer ones replace."""
+"""Compaction: rewrite segments without the records that newer ones replace."""

@@ -1,16 +1,16 @@
-"""The batch rewriter makes batches without the records that compaction takes away.
+"""The batch rewriter builds batches without the records that compaction removes.
 
-What is left stays at the offsets it had. A bitmap (`bitmap.py`) says what that is. Equal batches
-and an equal bitmap give equal bytes, whoever does it:
+A bitmap (`bitmap.py`) names the kept records, which stay at their offsets. Equal batches and an
+equal bitmap give equal bytes on every node:
 
 - Every offset of the input is covered by one batch of the output.
-- What a reader sees of a record that is kept does not change: its timestamp becomes the record's
-  own where its batch has another one now.
-- A batch of PASSED_BYTES_MIN or more from which nothing goes, or one that is compressed, stays as
-  it is, but for its chain and checksum. Of the others such of about MERGED_BYTES are made.
-- What is made anew is compressed as the last batch it comes from. A library of another version may
-  make other bytes of it; whoever has to have the same as somebody else compares, and takes theirs.
-- A Kafka batch is never merged with others, and what stays of it stays as its client sent it.
+- A kept record reads as it did: if its new batch has another timestamp, the old batch's becomes the
+  record's own.
+- A batch that loses nothing, and is compressed or at least PASSED_BYTES_MIN long, only gets a new
+  chain and checksum. The others are merged into batches of about MERGED_BYTES.
+- A new batch is compressed like the last one it comes from. Another version of the library may give
+  other bytes: a replica compares its result with the leader's, and fetches that if they differ.
+- A Kafka batch is never merged with others, and its kept records stay as the client sent them.
 - A hole goes to the batch of the next record; where there is none, to a batch without records.
 """
 
@@ -27,26 +27,26 @@ from .kafka_batches import kept_of
 MERGED_BYTES = 64 * 1024
 PASSED_BYTES_MIN = 16 * 1024
 _ROW_BYTES = 16
-"""More than a record takes beside its key, value and headers."""
+"""An upper bound of a row's encoded size beyond its key, value and headers."""
 
 
 class BatchRewriter:
-    """Takes batches in order, and returns those to be written in their place."""
+    """A rewriter that takes batches in order and yields those to write in their place."""
 
     def __init__(self, base_offset: int, chain: bytes) -> None:
         self.count = 0
-        """Records kept."""
+        """The number of records kept so far."""
         self.first_offset: int | None = None
-        """Of the first record kept."""
+        """The offset of the first record kept."""
         self.chain = chain
-        """Digest of the batch returned last: what the next one carries."""
+        """The digest of the last batch yielded, which the next one carries."""
         self._base_offset = self._end_offset = base_offset
-        """Covered by no batch yet, of what was taken."""
+        """The range of offsets that were taken in, but that no yielded batch covers yet."""
         self._rows: list[tuple[int, int, Row]] = []
-        """Offset, timestamp of its batch, record."""
+        """The kept records of that range: offset, timestamp of the old batch, row."""
         self._size = 0
         self._last: Batch | None = None
-        """The newest that something of the range came from."""
+        """The newest input batch that reaches into that range."""
         self._timestamp = 0
 
     def add(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
@@ -85,7 +85,7 @@ class BatchRewriter:
         self._last = None
 
     def finish(self) -> Iterator[Batch]:
-        """Return what is left to write."""
+        """Yield the last batch, if any offsets are still uncovered."""
         yield from self._close(self._end_offset)
 
     def _take(self, offset: int, row: Row, batch: Batch) -> Iterator[Batch]:
@@ -94,7 +94,8 @@ class BatchRewriter:
         if is_large or (self._rows and self._size + size > MERGED_BYTES):
             if offset > batch.base_offset:
                 self._note(batch)
-            # A large one comes alone, and so without a word more than it had.
+            # A large record gets a batch of its own: an added timestamp or offset could push
+            # it over BATCH_BYTES_MAX.
             yield from self._close(offset)
         self._note(batch)
         if self.first_offset is None:
@@ -111,7 +112,7 @@ class BatchRewriter:
         self._last = batch
 
     def _close(self, end_offset: int) -> Iterator[Batch]:
-        """End the range of the batch being made before `end_offset`."""
+        """Yield the batch under construction, ending before `end_offset`."""
         base_offset, rows, last = self._base_offset, self._rows, self._last
         self._base_offset, self._rows, self._last, self._size = end_offset, [], None, 0
         if end_offset == base_offset:
@@ -161,6 +162,6 @@ def _size(row: Row) -> int:
     key, value, headers, _ = row
     size = _ROW_BYTES + len(key or b"") + len(value or b"")
     for name, text in (headers or {}).items():
-        # A text takes four bytes a character at most, and five in front.
+        # UTF-8 takes at most four bytes a character, msgpack five before each string.
         size += 4 * (len(name) + len(text)) + 10
     return size

@@ -1,6 +1,4 @@
-"""A bitmap says which records of a run of segments stay: a byte per record in the order of the log,
-1 for one that is kept, 0 for one that goes.
-"""
+"""The bitmap of kept records of a run of segments: a byte per record in log order, 1 to keep it."""
 
 from __future__ import annotations
 
@@ -11,18 +9,18 @@ from ..errors import StorageError
 from ..filesystem import Buffer
 
 BITMAP_RECORDS_MAX = 4_000_000
-"""Records of one run; a bitmap of so many takes less than 700 KB when packed."""
+"""The most records in one run; such a bitmap compresses to less than 700 KB."""
 
 
 class BitmapReader:
-    """Hands a bitmap out batch by batch."""
+    """A reader that hands out a bitmap batch by batch."""
 
     def __init__(self, bitmap: bytes) -> None:
         self._bitmap = bitmap
         self._position = 0
 
     def __call__(self, batch: Batch) -> Buffer:
-        """Raises WrongBitmap if there are more records than the bitmap knows."""
+        """Return the bitmap's next part, for `batch`. Raises WrongBitmap if it is too short."""
         position = self._position
         self._position += batch.count
         bitmap = self._bitmap[position : self._position]

@@ -12,24 +12,24 @@ from .merge import Merge, swap
 from .planner import PlannedMerge, Planner
 
 KEYS_MAX = 500_000
-"""Told apart by one compaction: 100 MB of memory at most."""
+"""The most distinct keys that one compaction tracks: 100 MB of memory at most."""
 _PIECE_BYTES = 256 * 1024
 
 
 def compact(
     log: Log, *, cleaned_until: int = 0, tombstones_below: int = 0, keys_max: int = KEYS_MAX
 ) -> int:
-    """Keep of all records in sealed segments that have one key only the newest, at its offset.
+    """Keep only the newest record of each key in the sealed segments, at its offset.
 
-    Returns the offset up to which every key is there once: give it as `cleaned_until` to the next
-    call, which then reads only what is new before it rewrites. One call tells at most `keys_max`
-    keys apart, and stops where there are more. Records without a key stay. So do tombstones, for
-    who has read the record before; those below `tombstones_below`, an offset that an earlier call
-    returned, go.
+    Returns the offset below which every key occurs once. Pass it as `cleaned_until` to the next
+    call, which then scans only newer records. A call tracks at most `keys_max` keys, and stops
+    where it meets more. Records without a key stay. Tombstones stay too, for readers that have seen
+    the deleted record, except those below `tombstones_below`, an offset that an earlier call
+    returned.
 
-    Each new segment takes the place of old ones at once, and is durable then; a crash leaves the
-    old ones or the new one. The old files go with `Log.remove_trimmed`. Blocks; raises what
-    `Log.read` and `Log.sync` raise.
+    Each new segment replaces old ones atomically and durably: a crash leaves the old ones or the
+    new one. `Log.remove_trimmed` removes the old files. Blocks; raises what `Log.read` and
+    `Log.sync` raise.
     """
     sealed = log.sealed_segments()
     if not sealed:
@@ -51,6 +51,7 @@ def compact(
     return max(cleaned_until, planner.below)
 
 
+# Attached here because `log/` must not import `compaction/`.
 Log.compact = compact
 
 

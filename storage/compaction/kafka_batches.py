@@ -1,7 +1,7 @@
-"""Kafka's batches without the records that compaction takes away.
+"""Kafka batches without the records that compaction removes.
 
-What stays, stays byte for byte, as with Kafka: rows of ours could not hold a header that is no
-text, or one that is there twice. What was compressed is compressed again.
+Kept records stay byte for byte, as in Kafka: native rows cannot hold a header that is not text or
+that repeats. A compressed batch is compressed again.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ _PACK: Final[Mapping[int, Callable[[bytes], bytes]]] = MappingProxyType(
 
 
 def kept_of(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Batch:
-    """Return a Kafka batch with those records for which `bitmap` has a 1, one at least.
+    """Return a Kafka batch of the records that `bitmap` keeps, at least one.
 
-    It begins at `base_offset`, and so covers the hole in front of it, if there is one. Raises
-    WrongBitmap if a part is to stay of a batch that nobody can read.
+    The batch begins at `base_offset`, and so covers a hole in front of it. Raises WrongBitmap if
+    only part of an undecodable batch is to be kept.
     """
     hole = batch.base_offset - base_offset
     body = _body(batch.body, bitmap, hole)
@@ -61,6 +61,7 @@ def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
     batch = kept_kafka_batch(body)
     base_offset = batch.base_offset + hole
     if 0 not in bitmap:
+        # Nothing is removed: only the base offset changes, which Kafka's checksum does not cover.
         return b"".join((base_offset.to_bytes(8, "big"), memoryview(body)[8:]))
     records = records_in(batch, BODY_BYTES_MAX)
     if records is None:

@@ -1,15 +1,14 @@
-"""A merge makes one new segment out of a run: sealed segments, one behind the other.
+"""A merge makes one new segment out of a run: consecutive sealed segments.
 
-It goes step by step, so that other work on the log can be done in between. What is written has
-another name until it is whole and durable; `Log.swap` then gives it its own and puts it in the
-place of the run.
+It works in steps, so that other work on the log can go on in between. The files have temporary
+names until they are whole and durable; `Log.swap` then renames them and replaces the run.
 
     00000000000000001000-3.log.new, .index.new   while it is made
     00000000000000001000-3.log, .index           from the swap on
 
-The chain is begun anew: the first batch carries what the run's first one carried, the others their
-predecessor's digest. The batch behind the run still carries the digest of a batch that is gone,
-which therefore is kept as the `bridge` (`log/state.py`, `Compacted`).
+The chain is rebuilt: the first batch carries what the run's first one carried, the others their
+predecessor's digest. The batch after the run still carries the digest of a batch that is gone,
+which is therefore kept as the `bridge` (`Compacted` in `log/state.py`).
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ from .batch_rewriter import BatchRewriter
 
 
 class Run(NamedTuple):
-    """Sealed segments, one behind the other: `[base_offset, end_offset)`."""
+    """Consecutive sealed segments, covering `[base_offset, end_offset)`."""
 
     base_offset: int
     end_offset: int
     generation: int
-    """Of the segment they become."""
+    """The generation of the segment that replaces them."""
 
     @classmethod
     def of(cls, segments: list[SealedSegment]) -> Run:
@@ -43,36 +42,35 @@ class Run(NamedTuple):
 
 
 class Made(NamedTuple):
-    """The new segment."""
+    """The result of a merge: the new segment."""
 
     size: int
-    """Bytes of the new store."""
+    """The size of the new store, in bytes."""
     records: int
     digest: bytes
     bridge: bytes
 
 
 class Merge:
-    """Makes the new segment of one run. Nobody else compacts the same log meanwhile."""
+    """The merge of one run into a new segment. Only one may be under way per log."""
 
     def __init__(self, log: Log, run: Run) -> None:
-        """Raises OSError."""
+        """Create the new segment's temporary files. Raises OSError."""
         self.run = run
         self.made: Made | None = None
-        """Once all is written and durable."""
+        """The result, once everything is written and durable."""
         self.records_before = 0
-        """Of the run, as far as it was read."""
+        """The number of the run's records read so far."""
         self._log = log
         self._cursor = VerifyCursor(run.base_offset, swaps=log.swaps)
         self._rewriter: BatchRewriter | None = None
         self._writer = log.new_segment(SegmentName(run.base_offset, run.generation))
 
     def step(self, bytes_max: int, bitmap: Callable[[Batch], Buffer]) -> int:
-        """Go on with the next batches, and return how many bytes these are; the last step also
-        sets `made`. `bitmap` says which records of a batch stay.
+        """Rewrite the next batches and return their size in bytes; the last step sets `made`.
 
-        Raises DamagedBatch (begin anew when it is repaired), OffsetOutOfRange if the run was
-        trimmed away, OSError.
+        `bitmap` gives the kept records of a batch. Raises DamagedBatch (start again after the
+        repair), OffsetOutOfRange if the run was trimmed away, OSError.
         """
         assert self.made is None
         assert self._cursor.swaps == self._log.swaps
@@ -96,22 +94,22 @@ class Merge:
         return sum(batch.size for batch in batches)
 
     def _bridge(self) -> bytes:
-        """What the batch behind the run carries, if only that one knows it."""
+        """Return the `chain` of the batch after the run, for when the cursor does not know it."""
         if self.run.end_offset == self._log.log_end_offset:
             return self._log.last_digest
         return self._log.read(self.run.end_offset, 0, below_start=True)[0].chain
 
     @property
     def first_offset(self) -> int | None:
-        """Return the offset of the first record kept so far, if there is one."""
+        """The offset of the first record kept so far, if any."""
         return self._rewriter.first_offset if self._rewriter is not None else None
 
     def abandon(self) -> None:
-        """Leave the run as it is."""
+        """Remove the temporary files; the run stays as it is."""
         self._writer.abandon()
 
 
 def swap(log: Log, run: Run, made: Made) -> None:
-    """Put what was made in the place of the run."""
+    """Replace the run by the segment that was made of it."""
     seam = Compacted(run.base_offset, run.generation, made.digest, made.bridge)
     log.swap(SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam))

@@ -1,4 +1,4 @@
-"""Where the newest record of each key is, and so what compaction may take away."""
+"""The offset of each key's newest record, which decides what compaction may remove."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ _DIGEST_BYTES = 40
 class NewestOffsets:
     """The offset of each key's newest record in a range; `add` takes that range's batches in order.
 
-    Exact: a short key stands for itself, a longer one by a digest that nobody can forge.
+    The result is exact: a short key stands for itself, a long one as an unforgeable digest.
     """
 
     def __init__(self, start_offset: int, keys_max: int) -> None:
         self.stopped_at: int | None = None
-        """The offset of the first record there was no room for; nothing from there on counts."""
+        """The offset of the first record whose key found no room; nothing from there on counts."""
         self._start_offset = start_offset
         self._keys_max = keys_max
         self._offsets: dict[bytes, int] = {}
@@ -27,7 +27,7 @@ class NewestOffsets:
         return len(self._offsets)
 
     def add(self, batch: Batch) -> bool:
-        """Count in the records of a batch; False once there is no room."""
+        """Note the keys of a batch; return False once there are more than `keys_max`."""
         if self.stopped_at is not None:
             return False
         known, keys_max, start_offset = self._offsets, self._keys_max, self._start_offset
@@ -45,7 +45,7 @@ class NewestOffsets:
         return True
 
     def bitmap(self, batch: Batch, tombstones_below: int) -> bytes:
-        """Return which records of a batch stay: see `bitmap.py`.
+        """Return the bitmap of a batch's kept records (`bitmap.py`).
 
         A record goes if its key has a newer one in the range. So does a tombstone below
         `tombstones_below`. A record without a key stays for ever.
@@ -64,5 +64,5 @@ class NewestOffsets:
 
 
 def _digest(key: bytes) -> bytes:
-    """Longer than any key that stands for itself."""
+    """Return a digest that is longer than any key standing for itself, so the two never collide."""
     return blake2b(key, digest_size=_DIGEST_BYTES).digest()

@@ -2,11 +2,11 @@
 
 1. It *scans* what is new since the last compaction: where is the newest record of each key?
 2. It *judges* the segments from the first on: which records have a newer one? Neighbours that will
-   fit into one segment make a run, and a bitmap says which of their records stay.
-3. `Merge` makes a new segment of each run by that bitmap, and decides nothing any more.
+   fit into one segment make a run, with a bitmap of its kept records.
+3. `Merge` makes a new segment of each run by that bitmap, and decides nothing itself.
 
-Runs come in the order of the log, so a tombstone goes in a run behind those that held older records
-of its key, or in the same one. Not before the next compaction, though: see `Planner`.
+Runs come in log order, so a tombstone is removed with or after the older records of its key, and
+never in the same pass (see `Planner`).
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ RUN_SEGMENTS_MAX = 1_000
 
 
 class JudgedSegment(NamedTuple):
-    """One segment, and what is to become of it."""
+    """One segment, with the bitmap of its kept records."""
 
     segment: SealedSegment
     bitmap: bytes
     size_bytes: int
-    """About what is left of it."""
+    """The estimated size of the kept records."""
 
     @property
     def loses(self) -> bool:
@@ -38,7 +38,7 @@ class JudgedSegment(NamedTuple):
 
 
 class PlannedMerge(NamedTuple):
-    """A run of segments that is to become one, and the bitmap of its records."""
+    """A run of segments to be merged into one, with the bitmap of its kept records."""
 
     segments: list[SealedSegment]
     bitmap: bytes
@@ -49,7 +49,7 @@ class PlannedMerge(NamedTuple):
 
 
 class Planner:
-    """Plans one compaction of a log, in steps between which other work can be done."""
+    """The planner of one compaction pass; it works in steps, so that other work can go on."""
 
     def __init__(
         self,
@@ -61,15 +61,14 @@ class Planner:
         keys_max: int,
         segment_bytes_max: int,
     ) -> None:
-        """Every key is there once below `cleaned_until`; nothing at or behind `end_offset` takes
-        part.
+        """Plan for the offsets below `end_offset`; below `cleaned_until` every key occurs once.
 
-        Tombstones below `tombstones_below`, which is not above `cleaned_until`, go: an earlier
-        pass, which ended, has removed what they delete.
+        Tombstones below `tombstones_below`, which is at most `cleaned_until`, are removed: a
+        completed pass has removed the records that they delete.
         """
         assert tombstones_below <= cleaned_until
         self.below = end_offset
-        """Where the pass ends; lower, once it turned out that it cannot go so far."""
+        """The offset where the pass ends; lowered if a limit on keys or records stops it sooner."""
         self._log = log
         self._tombstones_below = tombstones_below
         self._segment_bytes_max = segment_bytes_max
@@ -82,7 +81,7 @@ class Planner:
         self._open: list[JudgedSegment] = []
 
     def scan(self, bytes_max: int) -> int | None:
-        """Take in the next batches and return their bytes; None once that is done.
+        """Scan the next batches and return their size in bytes; None once the scan is complete.
 
         Raises DamagedBatch, OffsetOutOfRange.
         """
@@ -97,10 +96,10 @@ class Planner:
         return sum(batch.size for batch in batches)
 
     def judge(self, bytes_max: int) -> tuple[int, PlannedMerge | None] | None:
-        """Judge the next batches, after the scan; return their bytes, and a merge when there is
-        one to be made before the next step; None at the end.
+        """Judge the next batches, after the scan; return None once all are judged.
 
-        What is trimmed away meanwhile it passes over. Raises DamagedBatch.
+        Returns their size in bytes, and the merge to make before the next step, if one is due.
+        Skips segments that were trimmed meanwhile. Raises DamagedBatch.
         """
         if self._judging is None and not self._begin():
             planned = self._close()
@@ -119,7 +118,7 @@ class Planner:
             self._size += batch.size * bitmap.count(1) // max(1, batch.count)
         size = sum(batch.size for batch in batches)
         if len(self._bitmap) > BITMAP_RECORDS_MAX:
-            # No pass gets beyond a segment of so many records.
+            # The bitmap would be too large to replicate, so every pass stops at this segment.
             self.below = min(self.below, segment.base_offset)
             self._judging = None
             return size, None
@@ -130,7 +129,7 @@ class Planner:
         return size, self._add(judged)
 
     def _begin(self) -> bool:
-        """Turn to the next segment, if there is one."""
+        """Move on to the next segment; return False if there is none."""
         for segment in self._log.sealed_segments():
             if segment.base_offset >= max(self._judged_until, self._log.first_offset):
                 if segment.base_offset >= self.below:
@@ -141,7 +140,8 @@ class Planner:
         return False
 
     def _add(self, judged: JudgedSegment) -> PlannedMerge | None:
-        """Put one more segment to those that become one; or return these, if it does not fit."""
+        """Add a segment to the open run; if it does not belong there, close and return that run."""
+        # A segment that loses nothing and is over half full is not worth rewriting.
         is_fine = not judged.loses and judged.size_bytes > self._segment_bytes_max // 2
         planned = None
         if is_fine or not self._fits(judged):
@@ -162,10 +162,10 @@ class Planner:
         )
 
     def _close(self) -> PlannedMerge | None:
-        """Return the segments put together, if it is worth to make one of them."""
+        """End the open run, and return it if merging it is worth the writes."""
         together, self._open = self._open, []
         sizes = [each.size_bytes for each in together]
-        # A large one is not written again for each small one that comes behind it.
+        # Without this bound a large segment would be rewritten for each small one after it.
         merges = len(sizes) > 1 and 2 * max(sizes) <= sum(sizes)
         if not merges and not any(each.loses for each in together):
             return None

@@ -4,8 +4,8 @@
     sections  each: length u64 | crc u32 | bytes
     trailer   2**64 - 1 u64 | crc u32 | number of sections u32
 
-All numbers are little-endian. A crc is the CRC-32C of the length and of the bytes behind the crc,
-begun with the crc before it: a section missing, there twice or in another's place is noticed too.
+All numbers are little-endian. A crc is the CRC-32C of the length and of the bytes after the crc,
+seeded with the previous crc, so that a missing, repeated or misplaced section is noticed too.
 
 It is written under another name, fsynced and renamed: a crash leaves the old one or the new one.
 """
@@ -14,16 +14,16 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from typing import Protocol
 
 from crc32c import crc32c
 
 from ..errors import Damaged
-from ..filesystem import File, FileSystem
+from ..filesystem import TEMPORARY_SUFFIX, File, FileSystem, replacing
 
 _NAME = "checkpoint"
-_TEMPORARY_NAME = "checkpoint.tmp"
 _MAGIC = b"CUTECKP1"
 _SECTION = struct.Struct("<QI")
 _LENGTH = struct.Struct("<Q")
@@ -37,7 +37,7 @@ class _Readable(Protocol):
 
 
 class _Bytes(bytes):
-    """A file that was read already."""
+    """A file's contents in memory, readable like the file."""
 
     def size(self) -> int:
         return len(self)
@@ -48,29 +48,22 @@ class _Bytes(bytes):
 
 @dataclass(frozen=True, slots=True)
 class SectionPlace:
-    """How far a checkpoint was read."""
+    """A cursor between two sections of a checkpoint."""
 
     position: int = 0
     crc: int = 0
     count: int = 0
-    """Of sections."""
+    """The number of sections read."""
 
 
 def save(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
     """Replace the checkpoint in `folder` by one of `sections`, durable on return.
 
-    What it vouches for must be durable already. Each section is written before the next is asked
-    for. Raises OSError; the old checkpoint or the new one is the valid one then.
+    Everything that it calls durable must be so already. Each section is written before the next is
+    taken from `sections`. Raises OSError; either checkpoint may be the valid one then.
     """
-    _remove_leftover(files, folder)
-    file = files.open(f"{folder}/{_TEMPORARY_NAME}", create=True)
-    try:
+    with replacing(files, path_in(folder)) as file:
         _write(file, sections)
-        file.sync()
-    finally:
-        file.close()
-    files.rename(f"{folder}/{_TEMPORARY_NAME}", path_in(folder))
-    files.sync_folder(folder)
 
 
 def load(files: FileSystem, folder: str) -> list[bytes] | None:
@@ -78,8 +71,9 @@ def load(files: FileSystem, folder: str) -> list[bytes] | None:
 
     Raises Damaged, OSError.
     """
-    _remove_leftover(files, folder)
     path = path_in(folder)
+    if files.exists(path + TEMPORARY_SUFFIX):  # left by a crash in `save`
+        files.remove(path + TEMPORARY_SUFFIX)
     return read(files, path) if files.exists(path) else None
 
 
@@ -93,36 +87,24 @@ def read(files: FileSystem, path: str) -> list[bytes]:
 
 
 def parse(data: bytes, path: str) -> list[bytes]:
-    """Return what `read` does, of bytes that came from `path`. Raises Damaged."""
+    """Return the sections of a checkpoint in memory; `path` is for messages. Raises Damaged."""
     return [section for _, section in _read(_Bytes(data), path)]
 
 
 def read_placed(files: FileSystem, path: str) -> list[tuple[int, bytes]]:
-    """Return what `read` does, each section with its position in the file."""
-    file = files.open(path)
-    try:
+    """Return (position, section) for each section in the file `path`. Raises Damaged, OSError."""
+    with closing(files.open(path)) as file:
         return _read(file, path)
-    finally:
-        file.close()
 
 
 def check_next(files: FileSystem, path: str, at: SectionPlace) -> SectionPlace | None:
-    """Check the section at `at`; return the place behind it, None if it was the last one.
+    """Check the section at `at`; return the cursor after it, None once the trailer is checked.
 
     Raises Damaged, OSError.
     """
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         found = _next_section(file, path, file.size(), at)
-    finally:
-        file.close()
     return found[1] if found is not None else None
-
-
-def _remove_leftover(files: FileSystem, folder: str) -> None:
-    path = f"{folder}/{_TEMPORARY_NAME}"
-    if files.exists(path):
-        files.remove(path)
 
 
 def _write(file: File, sections: Iterable[bytes]) -> None:
@@ -153,7 +135,7 @@ def _read(file: _Readable, path: str) -> list[tuple[int, bytes]]:
 def _next_section(
     file: _Readable, path: str, size: int, at: SectionPlace
 ) -> tuple[bytes, SectionPlace] | None:
-    """Return the section at `at` and the place behind it; None if the trailer is there."""
+    """Return the section at `at` and the cursor after it; None at the trailer."""
     position = at.position or len(_MAGIC)
     if not at.position and file.read_at(0, len(_MAGIC)) != _MAGIC:
         raise Damaged(path, 0, "this is no checkpoint")
@@ -163,6 +145,7 @@ def _next_section(
     length, expected = _SECTION.unpack(head)
     is_trailer = length == _TRAILER_LENGTH
     body_size = _COUNT.size if is_trailer else length
+    # Checked before the read, so that a damaged length allocates nothing.
     if body_size > size - position - _SECTION.size:
         raise Damaged(path, position, "a section is longer than the file")
     body = file.read_at(position + _SECTION.size, body_size)

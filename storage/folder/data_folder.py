@@ -6,12 +6,12 @@
     checkpoint   see checkpoint.py
     wal/         the write-ahead log's segments
     streams/     a folder per stream: its 10-digit number
-    *.damaged    what was set aside; removed once the data was fetched anew
+    *.damaged    damaged data, set aside until everything is fetched again
 
-A folder with another format or of another node, or with data and without those marks, is refused: a
-node under another name would vote twice, and another format would read as nonsense. The disk id
-is drawn when the folder is made, and again when its data is set aside: a node that lost what it had
-promised is told from the one that promised.
+A folder of another format or another node, or with data but without those marks, is refused: a node
+under another name would vote twice, and another format would read as nonsense. The disk id is drawn
+when the folder is made, and again when its data is set aside, so that peers can tell a node that
+lost its data from the one that voted and acknowledged.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ import logging
 import posixpath
 import re
 import secrets
-from types import TracebackType
+from contextlib import closing
 
 import msgspec
 
 from ..errors import Damaged, WrongFormat
-from ..filesystem import OS_FILES, FileSystem, Lock
+from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, replacing
 from .node_mark import FORMAT, MARK_BYTES_MAX, NodeMark, decode_mark, encode_mark
 
 _logger = logging.getLogger(__name__)
@@ -38,16 +38,14 @@ NODE_NAME = "node"
 _DATA_FOLDERS = ("wal", "streams")
 _DATA_NAMES = ("checkpoint", "checkpoint.fetching", "checkpoint.fetched", *_DATA_FOLDERS)
 ASIDE_SUFFIX = ".damaged"
-_TEMPORARY_SUFFIX = ".tmp"
 _HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, "lost+found"})
-"""What a folder may hold before it is anybody's; the last one is in the root of every ext4 disk."""
+"""Names allowed in an unclaimed folder; the root of every ext4 disk has `lost+found`."""
 
 
 class DataFolder:
-    """A data folder that this process holds the lock of, until `close`."""
+    """A data folder whose lock this process holds, until `close`."""
 
     def __init__(self, path: str, files: FileSystem, lock: Lock, mark: NodeMark) -> None:
-        """Used by `open`."""
         self.path = path
         self.wal_folder = f"{path}/wal"
         self.streams_folder = f"{path}/streams"
@@ -57,10 +55,10 @@ class DataFolder:
 
     @classmethod
     def open(cls, path: str, node_id: str, files: FileSystem = OS_FILES) -> DataFolder:
-        """Take the folder `path` for node `node_id`; a new or empty one becomes its own for good.
+        """Lock the folder `path` for node `node_id`; a new or empty one is claimed for good.
 
-        Raises FolderLocked if anybody has it, WrongFormat if it is another version's, another
-        node's or no data folder at all, Damaged if it does not say whose it is, OSError.
+        Raises FolderLocked if it is in use, WrongFormat if it is another version's, another node's
+        or no data folder at all, Damaged if it does not name its owner, OSError.
         """
         path = posixpath.normpath(path)
         files.make_folder(path)
@@ -68,7 +66,7 @@ class DataFolder:
         lock = files.lock(f"{path}/{LOCK_NAME}")
         try:
             folder = cls(path, files, lock, _check_or_claim(files, path, node_id))
-            if folder._mark.is_moving:
+            if folder._mark.is_moving:  # finishes `set_aside`, also after a crash in it
                 folder._move_aside()
             files.make_folder(folder.wal_folder)
             files.make_folder(folder.streams_folder)
@@ -84,7 +82,7 @@ class DataFolder:
 
     @property
     def disk_id(self) -> str:
-        """Random; tells this folder's data from all that this node or another one ever had."""
+        """The random id that tells this folder's data from all other data of any node."""
         return self._mark.disk_id
 
     incarnation = disk_id  # its name in 0.1.0 and 0.2.0
@@ -96,7 +94,7 @@ class DataFolder:
 
     @property
     def is_repairing(self) -> bool:
-        """Damaged data was set aside, and `end_repair` not called since."""
+        """True from when damaged data is set aside until `end_repair`."""
         return self._mark.is_repairing
 
     def stream_folder(self, number: int) -> str:
@@ -108,14 +106,14 @@ class DataFolder:
         self._change(cluster_id=cluster_id)
 
     def end_repair(self) -> None:
-        """What is here now is whole: give up what was set aside. Blocks; raises OSError."""
+        """Remove the data that was set aside, once the folder is whole. Blocks; raises OSError."""
         for name in _DATA_NAMES:
             self._remove(name + ASIDE_SUFFIX)
         self._files.sync_folder(self.path)
         self._change(is_repairing=False)
 
     def _move_aside(self) -> None:
-        """May be repeated after a crash."""
+        """Rename the data to `*.damaged`, or remove it if incomplete. Safe to repeat."""
         for name in _DATA_NAMES:
             if self._mark.is_incomplete:
                 self._remove(name)
@@ -144,21 +142,16 @@ class DataFolder:
     def __enter__(self) -> DataFolder:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
 
 def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
-    """Move the damaged data in the folder out of the way, for a node that begins anew.
+    """Move the folder's damaged data out of the way, so that the node starts empty.
 
-    From the first step on the folder has another disk_id: nobody takes the node for the one
-    that had the data. Nothing is lost: `*.damaged` stays until the node has fetched everything.
-    Blocks; raises FolderLocked, WrongFormat, OSError.
+    The first step gives the folder a new disk id, so that no peer takes the node for the one that
+    had the data. `*.damaged` stays until the node has fetched everything. Blocks; raises
+    FolderLocked, WrongFormat, OSError.
     """
     path = posixpath.normpath(path)
     lock = files.lock(f"{path}/{LOCK_NAME}")
@@ -169,6 +162,7 @@ def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
             cluster_id=_cluster_id(files, path, node_id),
             is_moving=True,
             is_repairing=True,
+            # A repair was under way: keep the first data set aside, not the partial copy.
             is_incomplete=any(name.endswith(ASIDE_SUFFIX) for name in files.listdir(path)),
         )
         _write_mark(files, path, mark)
@@ -189,11 +183,12 @@ def _cluster_id(files: FileSystem, path: str, node_id: str) -> str | None:
 
 
 def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
-    """Compare the folder's marks; write them, the format last, if it holds nothing else."""
+    """Check the folder's marks, or write them if it is empty. Raises WrongFormat, Damaged."""
     if not files.exists(f"{path}/{FORMAT_NAME}"):
         _check_empty(files, path)
         mark = NodeMark(id=node_id, disk_id=_new_disk_id())
         _write_mark(files, path, mark)
+        # Written last: until it exists, the folder counts as unclaimed.
         _write(files, f"{path}/{FORMAT_NAME}", FORMAT_TEXT)
         return mark
     try:
@@ -206,6 +201,7 @@ def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
         raise WrongFormat(path, f"its format is {mark.format}, this version reads {FORMAT}")
     if mark.id != node_id:
         raise WrongFormat(path, f'it belongs to node "{mark.id}", this one is "{node_id}"')
+    # The node mark has a checksum and names the right format, so this file is merely damaged.
     if read_small(files, f"{path}/{FORMAT_NAME}") != FORMAT_TEXT:
         _logger.warning("the format's name was damaged, writes it anew", extra={"path": path})
         _write(files, f"{path}/{FORMAT_NAME}", FORMAT_TEXT)
@@ -213,7 +209,7 @@ def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
 
 
 def check_format(files: FileSystem, path: str) -> None:
-    """Raises WrongFormat, or Damaged where what is no format at all lies beside our own folders."""
+    """Raise WrongFormat for another format, Damaged if a data folder's `format` is garbled."""
     found = read_small(files, f"{path}/{FORMAT_NAME}")
     if found != FORMAT_TEXT:
         is_ours = all(files.exists(f"{path}/{name}") for name in _DATA_FOLDERS)
@@ -226,16 +222,13 @@ def check_format(files: FileSystem, path: str) -> None:
 
 def _check_empty(files: FileSystem, path: str) -> None:
     for name in files.listdir(path):
-        if name not in _HARMLESS_NAMES and not name.endswith(_TEMPORARY_SUFFIX):
+        if name not in _HARMLESS_NAMES and not name.endswith(TEMPORARY_SUFFIX):
             raise WrongFormat(path, f'it holds "{name}" but does not say its format')
 
 
 def read_small(files: FileSystem, path: str) -> bytes:
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         return file.read_at(0, MARK_BYTES_MAX)
-    finally:
-        file.close()
 
 
 def _write_mark(files: FileSystem, path: str, mark: NodeMark) -> None:
@@ -243,15 +236,5 @@ def _write_mark(files: FileSystem, path: str, mark: NodeMark) -> None:
 
 
 def _write(files: FileSystem, path: str, content: bytes) -> None:
-    """Create or replace a file, durable on return."""
-    temporary = path + _TEMPORARY_SUFFIX
-    if files.exists(temporary):
-        files.remove(temporary)
-    file = files.open(temporary, create=True)
-    try:
+    with replacing(files, path) as file:
         file.write_at(0, [content])
-        file.sync()
-    finally:
-        file.close()
-    files.rename(temporary, path)
-    files.sync_folder(posixpath.dirname(path))

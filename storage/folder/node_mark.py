@@ -3,8 +3,8 @@
     {"format": 1, "id": …, "incarnation": …, …}    one line of JSON
     1a2b3c4d                                        its CRC-32C, in hexadecimal
 
-Small enough to be read by people, and checked all the same: a disk id with a changed digit
-would be another voter.
+People can read it, and it has a checksum all the same: a disk id with one changed digit would be
+another voter.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ MARK_BYTES_MAX = 4096
 class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     disk_id: str = msgspec.field(name="incarnation")  # its name in files
-    """Random; tells this folder's data from what the node had before."""
+    """The random id that tells this folder's data from the node's earlier data."""
     cluster_id: str | None = None
     """The cluster this node belongs to, once that is known."""
     is_moving: bool = False
-    """Damaged data is being set aside."""
+    """True while damaged data is being set aside."""
     is_repairing: bool = False
-    """Damaged data was set aside; what is here is not complete yet."""
+    """True from when damaged data is set aside until the folder is complete again."""
     is_incomplete: bool = False
-    """The data that `is_moving` is about was itself fetched only in part: it is removed."""
+    """True if the data being set aside was itself fetched only in part: it is removed instead."""
     format: int = FORMAT
 
 
@@ -37,7 +37,7 @@ def encode_mark(mark: NodeMark) -> bytes:
 
 
 def decode_mark(data: bytes) -> NodeMark:
-    """Raises ValueError."""
+    """Undo `encode_mark`. Raises ValueError."""
     line, _, rest = data.partition(b"\n")
     if rest != b"%08x\n" % crc32c(line):
         raise ValueError("its checksum does not match")

@@ -1,6 +1,4 @@
-"""Checks of an LMDB file before it is mapped, since LMDB believes what is in it; and small files
-beside it.
-"""
+"""Checks of an LMDB file before it is mapped, and the mark of a back-fill beside it."""
 
 from __future__ import annotations
 
@@ -9,15 +7,15 @@ import os
 import struct
 from typing import Final
 
-from ..filesystem import share_owner
+from ..filesystem import OS_FILES, share_owner
 
 _MAGIC: Final = 0xBEEFC0DE
 _PAGE_BYTES: Final = min(mmap.PAGESIZE, 32768)
-"""LMDB's pages are this machine's; a file with others is built anew."""
+"""LMDB's page size on this machine; a file with another one is rebuilt."""
 
 
 def why_torn(path: str) -> str | None:
-    """Return why mapping the file would end the process, if it would: LMDB itself believes it."""
+    """Return why mapping the file would crash the process, if it would: LMDB trusts its files."""
     size = os.path.getsize(path)
     with open(path, "rb") as file:
         head = file.read(2 * _PAGE_BYTES)
@@ -31,7 +29,7 @@ def why_torn(path: str) -> str | None:
 
 
 def _length(head: bytes, position: int) -> int | None:
-    """Return how long the file is by the meta page at `position`."""
+    """Return the file length that the meta page at `position` implies; None if it is none."""
     body = head[position + 16 : position + 152]
     if len(body) < 136:
         return None
@@ -43,7 +41,7 @@ def _length(head: bytes, position: int) -> int | None:
 
 
 def boot() -> str:
-    """Return what is another text after the machine went down."""
+    """Return the machine's boot id; where there is none, a text that differs for each process."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return file.read()
@@ -57,12 +55,4 @@ def write_durably(path: str, content: str) -> None:
         file.flush()
         os.fsync(file.fileno())
     share_owner(path)
-    sync_folder(os.path.dirname(path))
-
-
-def sync_folder(path: str) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    OS_FILES.sync_folder(os.path.dirname(path))

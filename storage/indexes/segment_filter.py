@@ -1,11 +1,11 @@
 """A Bloom filter of one sealed segment: which values its records certainly do not have.
 
-    head   magic "CUTEBLM1" │ crc u32, of everything behind it │ base_offset u64 │ end_offset u64 │
-           length u16, identity (what it is of)                             little-endian
+    head   magic "CUTEBLM1" │ crc u32, of everything after it │ base_offset u64 │ end_offset u64 │
+           length u16, identity (names the index)                           little-endian
     rest   the filter, as rbloom saves it
 
-Derived: one that is missing, or is not what was written, is built again. A filter of a segment
-stays right when records are removed from it.
+The filter is derived: a missing or damaged one is rebuilt. It stays valid when compaction removes
+records from its segment.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _BIAS: Final = 1 << 127
 
 
 class SegmentFilter:
-    """Values of the records in `[base_offset, end_offset)`, added one by one, then kept."""
+    """A Bloom filter of the values of the records in `[base_offset, end_offset)`."""
 
     def __init__(self, base_offset: int, end_offset: int, bloom: Bloom | None = None) -> None:
         self.base_offset = base_offset
@@ -51,11 +51,11 @@ class SegmentFilter:
         self._bloom.update(values)
 
     def __contains__(self, value: bytes) -> bool:
-        """False: no record has it. True: one may."""
+        """Tell whether a record may have the value; False is certain."""
         return value in self._bloom
 
     def save(self, path: str, identity: bytes) -> None:
-        """Replace the file; a crash in between leaves the old one, or a bad one."""
+        """Replace the file, unsynced: a crash leaves the old one, the new one, or a bad one."""
         head = _HEAD.pack(self.base_offset, self.end_offset, len(identity))
         rest = head + identity + self._bloom.save_bytes()
         temporary = f"{path}.tmp"
@@ -66,7 +66,7 @@ class SegmentFilter:
 
 
 def load_filter(path: str, identity: bytes) -> SegmentFilter | None:
-    """Return the filter in the file; None if it is missing, damaged or of something else."""
+    """Return the filter in the file; None if it is missing, damaged or of another `identity`."""
     try:
         with open(path, "rb") as file:
             data = file.read(FILE_BYTES_MAX + 1)
@@ -88,5 +88,5 @@ def load_filter(path: str, identity: bytes) -> SegmentFilter | None:
 
 
 def _hash(value: bytes) -> int:
-    """A hash that is the same in every process, in the range rbloom takes."""
+    """Return a hash that is the same in every process, as the signed 128 bits rbloom takes."""
     return xxh3_128_intdigest(value) - _BIAS

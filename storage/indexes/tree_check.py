@@ -1,11 +1,11 @@
 """The check of a value tree sums up its entries and compares, because LMDB has no checksums.
 
-The sum is kept beside the entries, in the same transactions, of those below `through`. It does not
-depend on their order, so a walk may take any time while others add entries above. Each entry is
-looked up from the root besides: a branch that leads elsewhere hides what is there.
+The sum covers the entries below `through`, and is written in the same transactions as they are. It
+does not depend on their order, so a walk may take any time while entries are added above. Each
+entry is also looked up from the root, since a damaged branch page hides the entries under it.
 
-Entries above `through` that a crash left, of records that were compacted or trimmed before they
-were read again, are one too many: such a tree is built anew although nothing rotted.
+A crash may leave entries above `through` whose records are compacted or trimmed before they are
+read again. The sum lacks these, so such a tree is rebuilt although nothing is damaged.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _MODULUS: Final = 1 << 64
 
 
 class TreeSum(NamedTuple):
-    """Of a set of entries."""
+    """A checksum of a set of entries, independent of their order."""
 
     entries: int = 0
     digest: int = 0
@@ -44,19 +44,19 @@ class TreeSum(NamedTuple):
 
 
 class TreeCheck:
-    """One walk over all entries, in steps between which entries may be added, and none removed."""
+    """One walk over all entries, in steps; between steps entries may be added, but not removed."""
 
     def __init__(self, through: int, wanted: TreeSum) -> None:
-        """`wanted` is the sum of the entries of records below `through`."""
+        """Begin a walk; `wanted` is the sum of the entries of records below `through`."""
         self.fault: str | None = None
-        """Why the tree is not what was written."""
+        """The reason why the tree is damaged, once one is found."""
         self._through = through
         self._wanted = wanted
         self._seen = TreeSum()
         self._at = FIRST_KEY
 
     def step(self, transaction: lmdb.Transaction, visits_max: int) -> bool:
-        """Look at the next entries; True at the end, or once there is a `fault`."""
+        """Check the next entries; return True at the end, or once there is a `fault`."""
         keys: list[bytes] = []
         with transaction.cursor() as cursor, transaction.cursor() as probe:
             if cursor.set_range(self._at):
@@ -69,7 +69,7 @@ class TreeCheck:
                     self.fault = "an entry is not found where it should be"
                 if self.fault is not None:
                     return True
-                self._at = key + b"\0"
+                self._at = key + b"\0"  # the smallest key above it
         counted = [key for key in keys if int.from_bytes(key[-OFFSET_SIZE:], "big") < self._through]
         self._seen = self._seen.plus(TreeSum.of(counted))
         if len(keys) == visits_max:

@@ -1,8 +1,8 @@
 """The entries of a value tree in LMDB, and how they are walked over.
 
-    key    value as `values.encode` has it │ offset, u64 big-endian         nothing behind it
+    key    value as `values.encode` has it │ offset, u64 big-endian         LMDB's value is empty
 
-So entries are in the order of the values, and of the offsets where values are equal.
+Entries therefore sort by value, and by offset among equal values.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ if TYPE_CHECKING:
     import lmdb
 
 META_KEY: Final = b"\0"
-"""Where the tree says what it holds; it is no entry."""
+"""The key of the tree's metadata, below all entries."""
 FIRST_KEY: Final = b"\1"
-"""No entry is below it."""
+"""A lower bound of all entries' keys."""
 OFFSET_SIZE: Final = 8
 
 
@@ -24,26 +24,26 @@ class Hit(NamedTuple):
     """One entry: the record at `offset` has the value, or had it."""
 
     value: bytes
-    """As encoded in the tree."""
+    """The value as the tree encodes it."""
     offset: int
 
 
 class Found(NamedTuple):
-    """What a search has found."""
+    """The result of one search in the tree."""
 
     through: int
-    """As of the tree that was looked into."""
+    """The offset below which the tree was complete at the time of the search."""
     hits: list[Hit]
     stopped_at: Hit | None
-    """The last entry looked at; None if there is none behind it."""
+    """The last entry visited; None if the range has no more."""
 
 
 def prune_entries(
     transaction: lmdb.Transaction, at: bytes, below: int, visits_max: int
 ) -> tuple[list[bytes], bytes | None]:
-    """Remove entries of records below offset `below` among the next `visits_max` from `at` on.
+    """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.
 
-    Return what was removed, and where to go on, None at the end.
+    Returns the removed keys, and the key to go on from: None at the end.
     """
     removed: list[bytes] = []
     with transaction.cursor() as cursor:
@@ -55,7 +55,7 @@ def prune_entries(
             if split(key).offset < below:
                 removed.append(key)
                 cursor.delete()
-                is_there = cursor.key() != b""  # behind the last entry
+                is_there = cursor.key() != b""  # an empty key: past the last entry
             else:
                 is_there = cursor.next()
         return removed, bytes(cursor.key()) if is_there else None

@@ -3,17 +3,17 @@
     entries                                                            tree_entries.py
     key 0   msgpack [version, identity, through, witness, entries, digest]
 
-- `through`: every record below it that has the value is in the tree. Written in one transaction
-  with the entries, so it is never ahead of them.
-- Derived: an entry is a hint, to be checked against its record. What is missing, torn, another
-  format's or another node's is removed and begun anew. LMDB has no checksums, so rot inside a page
-  is noticed by a walk over all entries only: `entries` and `digest` are what those below `through`
-  add up to (`tree_check.py`).
-- A commit syncs, except in a back-fill: then `backfilling` names the boot of the machine, and a
-  tree with that mark is trusted only by the same boot, because the kernel still had all pages.
+- `through`: every record below this offset that has a value is in the tree. It is written in one
+  transaction with the entries, so it is never ahead of them.
+- The tree is derived: an entry is a hint, to be checked against its record. A tree that is missing,
+  torn, of another format or another node is removed and rebuilt. LMDB has no checksums, so only a
+  walk over all entries notices rot inside a page: `entries` and `digest` are the sum of those below
+  `through` (`tree_check.py`).
+- A commit syncs, except in a back-fill. Then the file `backfilling` holds the machine's boot id,
+  and the tree is trusted only within that boot, while the kernel still has all its pages.
 
-Two threads: `find` may be called while another one writes. LMDB's readers see the last commit and
-wait for nobody; the lock is held only while the map is replaced.
+`find` may be called while another thread writes. LMDB's readers see the last commit and never wait
+for a writer; the lock only keeps them out while the map is replaced.
 """
 
 from __future__ import annotations
@@ -24,14 +24,15 @@ import os
 import shutil
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 import msgspec
 
 from ..errors import StorageError
-from ..filesystem import make_folders, share_owner
-from .lmdb_file import boot, sync_folder, why_torn, write_durably
+from ..filesystem import OS_FILES, make_folders, share_owner
+from .lmdb_file import boot, why_torn, write_durably
 from .tree_check import TreeCheck, TreeSum
 from .tree_entries import FIRST_KEY, META_KEY, Found, find_entries, prune_entries, split
 
@@ -41,17 +42,17 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 SLICE_ENTRIES: Final = 1000
-"""So many are put while holding Python's lock: about a millisecond."""
+"""The number of entries put at a time while holding the GIL: about a millisecond's work."""
 _VERSION: Final = 2
 _MAP_BYTES_MIN: Final = 1 << 26
 _MARK: Final = "backfilling"
 
 Witness: TypeAlias = tuple[int, int]
-"""Term and index of the batch that holds the newest record covered."""
+"""The Raft term and Raft index of the batch that holds the newest record covered."""
 
 
 class BadIndex(StorageError):
-    """The index's files are not what was written; remove them and begin anew."""
+    """A secondary index's files are damaged; remove them and rebuild it."""
 
 
 class NoRoom(StorageError):
@@ -68,8 +69,9 @@ class _TreeMeta(msgspec.Struct, frozen=True, array_like=True):
 
 
 class ValueIndex:
+    """A secondary index that maps values to the offsets of their records; `open` makes one."""
+
     def __init__(self, folder: str, identity: bytes, *, durable: bool) -> None:
-        """Used by `open`."""
         self.through = 0
         self.witness: Witness | None = None
         self._sum = TreeSum()
@@ -85,10 +87,10 @@ class ValueIndex:
     def open(
         cls, folder: str, identity: bytes, *, backfill: bool, durable: bool = True
     ) -> ValueIndex:
-        """Open the tree in `folder`, or begin one; `identity` says what it is of. Blocks.
+        """Open or create the tree in `folder`; `identity` names the index it must hold. Blocks.
 
-        With `backfill` nothing is synced until `end_backfill`. Not `durable`: never. Raises
-        NoRoom, OSError.
+        With `backfill` nothing is synced until `end_backfill`; without `durable` nothing ever is.
+        Raises NoRoom, OSError.
         """
         index = cls(folder, identity, durable=durable)
         reason = index._why_not()
@@ -109,7 +111,7 @@ class ValueIndex:
         return index
 
     def _why_not(self) -> str | None:
-        """Return why what is in the folder must not be opened, if there is a reason."""
+        """Return why the folder's files must not be opened, None if they may be."""
         data = f"{self._folder}/data.mdb"
         if not os.path.exists(data):
             return None
@@ -123,19 +125,15 @@ class ValueIndex:
     def _open(self, *, backfill: bool) -> None:
         make_folders(self._folder)
         if self._durable:
-            sync_folder(os.path.dirname(self._folder))
+            OS_FILES.sync_folder(os.path.dirname(self._folder))
         if backfill and self._durable:
+            # The mark is durable before the first unsynced commit.
             write_durably(f"{self._folder}/{_MARK}", boot())
         self.is_backfilling = backfill or os.path.exists(f"{self._folder}/{_MARK}")
         self._map()
-        import lmdb
-
-        try:
-            with self._env.begin() as transaction:
-                packed = transaction.get(META_KEY)
-                is_empty = not transaction.stat()["entries"]
-        except lmdb.Error as error:
-            raise BadIndex(str(error)) from error
+        with _translating_errors(), self._env.begin() as transaction:
+            packed = transaction.get(META_KEY)
+            is_empty = not transaction.stat()["entries"]
         if packed is None and is_empty:
             return
         meta = _decode(packed)
@@ -151,7 +149,7 @@ class ValueIndex:
             size = os.path.getsize(f"{self._folder}/data.mdb")
         except FileNotFoundError:
             size = 0
-        try:
+        with _translating_errors():
             self._env = lmdb.open(
                 self._folder,
                 map_size=1 << max(_MAP_BYTES_MIN, 2 * size).bit_length(),
@@ -161,8 +159,6 @@ class ValueIndex:
                 max_spare_txns=1,
                 mode=0o640,
             )
-        except lmdb.Error as error:
-            raise _failure(error) from error
         for name in ("data.mdb", "lock.mdb"):
             share_owner(f"{self._folder}/{name}")
 
@@ -173,17 +169,14 @@ class ValueIndex:
         witness: Witness | None,
         passed: TreeSum | None = None,
     ) -> None:
-        """Put sorted `entries` and set `through`, all of it or nothing.
+        """Put sorted `entries` and set `through`, atomically. Raises BadIndex, NoRoom.
 
-        Entries of records above `through` are not seen until it passes them; `passed` is the sum of
-        those it passes now, by default these.
-
-        Raises BadIndex, NoRoom.
+        Entries at or above `through` stay invisible until it passes them. `passed` is the sum of
+        the entries that it passes with this call, by default of `entries`.
         """
         import lmdb
 
         total = self._sum.plus(TreeSum.of(entries) if passed is None else passed)
-
         while True:
             try:
                 self._write(entries, self._meta(through, witness, total))
@@ -204,27 +197,23 @@ class ValueIndex:
                 for start in range(0, len(entries), SLICE_ENTRIES):
                     part = entries[start : start + SLICE_ENTRIES]
                     cursor.putmulti([(key, b"") for key in part])
-                    time.sleep(0)  # whoever waits for Python's lock gets it
+                    time.sleep(0)  # yields the GIL to the event loop
             transaction.put(META_KEY, meta)
 
     def end_backfill(self) -> None:
-        """Make everything durable, and every commit from now on. Raises BadIndex, NoRoom."""
-        import lmdb
-
+        """Make the tree durable, and every commit from now on. Raises BadIndex, NoRoom."""
         if not self.is_backfilling:
             return
-        try:
+        with _translating_errors():
             if self._durable:
                 self._env.sync(True)
             with self._replacing:
                 self._env.close()
                 self.is_backfilling = False
-                self._map()
-        except lmdb.Error as error:
-            raise _failure(error) from error
+                self._map()  # `sync` is fixed when LMDB is opened
         if self._durable:
             os.unlink(f"{self._folder}/{_MARK}")
-            sync_folder(self._folder)
+            OS_FILES.sync_folder(self._folder)
 
     def find(
         self,
@@ -236,78 +225,53 @@ class ValueIndex:
         visits_max: int,
         is_reverse: bool = False,
     ) -> Found:
-        """Return what lies in `[start, end)` of the tree, from its end if `is_reverse`.
+        """Return the entries with keys in `[start, end)`, descending if `is_reverse`.
 
-        Only records in `offsets` count, and below `through`: what lies above may be there in part,
-        as `add` was called with some of the entries. It stops after `count_max` of them, and after
-        looking at `visits_max` entries. Raises BadIndex.
+        Only records in `offsets` and below `through` count: entries above it may be incomplete.
+        Stops after `count_max` hits, or after visiting `visits_max` entries. Raises BadIndex.
         """
-        import lmdb
-
-        try:
-            with self._replacing:
-                if self._is_closed:
-                    return Found(0, [], None)
-                with self._env.begin() as transaction:
-                    packed = transaction.get(META_KEY)
-                    through = _decode(packed).through if packed is not None else 0
-                    with transaction.cursor() as cursor:
-                        return find_entries(
-                            cursor, start, end, offsets, count_max, visits_max, through, is_reverse
-                        )
-        except lmdb.Error as error:
-            raise BadIndex(str(error)) from error
+        with _translating_errors(), self._replacing:
+            if self._is_closed:
+                return Found(0, [], None)
+            with self._env.begin() as transaction, transaction.cursor() as cursor:
+                packed = transaction.get(META_KEY)
+                through = _decode(packed).through if packed is not None else 0
+                return find_entries(
+                    cursor, start, end, offsets, count_max, visits_max, through, is_reverse
+                )
 
     def prune(self, at: bytes, below: int, visits_max: int) -> bytes | None:
-        """Remove entries of records below offset `below` among the next `visits_max` from `at` on;
-        return where to go on, None at the end. Raises BadIndex, NoRoom.
-        """
-        import lmdb
+        """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.
 
-        try:
-            with self._env.begin(write=True) as transaction:
-                removed, next_at = prune_entries(transaction, max(at, FIRST_KEY), below, visits_max)
-                total = self._sum.minus(
-                    TreeSum.of(key for key in removed if split(key).offset < self.through)
-                )
-                if removed:
-                    meta = self._meta(self.through, self.witness, total)
-                    transaction.put(META_KEY, meta)
-        except lmdb.Error as error:
-            raise _failure(error) from error
+        Returns the key to go on from, None at the end. Raises BadIndex, NoRoom.
+        """
+        with _translating_errors(), self._env.begin(write=True) as transaction:
+            removed, next_at = prune_entries(transaction, max(at, FIRST_KEY), below, visits_max)
+            counted = (key for key in removed if split(key).offset < self.through)
+            total = self._sum.minus(TreeSum.of(counted))
+            if removed:
+                transaction.put(META_KEY, self._meta(self.through, self.witness, total))
         self._sum = total
         return next_at
 
     def begin_check(self) -> TreeCheck:
         """Begin a walk over all entries, to be ended before anything is pruned. Raises BadIndex."""
-        import lmdb
-
-        try:
-            with self._env.begin() as transaction:
-                packed = transaction.get(META_KEY)
-        except lmdb.Error as error:
-            raise BadIndex(str(error)) from error
+        with _translating_errors(), self._env.begin() as transaction:
+            packed = transaction.get(META_KEY)
         if self.through and packed != self._meta(self.through, self.witness, self._sum):
             raise BadIndex("it does not say how much is in it")
         return TreeCheck(self.through, self._sum)
 
     def check(self, walk: TreeCheck, visits_max: int) -> bool:
-        """Go on with the next `visits_max` entries; is that all? Raises BadIndex if what was
-        written is not there.
-        """
-        import lmdb
-
-        try:
-            with self._env.begin() as transaction:
-                is_done = walk.step(transaction, visits_max)
-        except lmdb.Error as error:
-            raise BadIndex(str(error)) from error
+        """Check the next `visits_max` entries; return True at the end. Raises BadIndex."""
+        with _translating_errors(), self._env.begin() as transaction:
+            is_done = walk.step(transaction, visits_max)
         if walk.fault is not None:
             raise BadIndex(walk.fault)
         return is_done
 
     def close(self) -> None:
-        """What `add` returned from stays; a second call does nothing."""
+        """Close the tree; every completed `add` stays. Closing twice is allowed."""
         with self._replacing:
             self._is_closed = True
             if hasattr(self, "_env"):
@@ -319,6 +283,17 @@ def _decode(packed: bytes | None) -> _TreeMeta:
         return msgspec.msgpack.decode(packed or b"", type=_TreeMeta)
     except msgspec.MsgspecError as error:
         raise BadIndex(f"it does not say what it is: {error}") from None
+
+
+@contextmanager
+def _translating_errors() -> Iterator[None]:
+    """Turn LMDB's errors into NoRoom for a full disk, and BadIndex for all else."""
+    import lmdb
+
+    try:
+        yield
+    except lmdb.Error as error:
+        raise _failure(error) from error
 
 
 def _failure(error: Exception) -> StorageError:

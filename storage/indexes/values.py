@@ -1,4 +1,4 @@
-"""What a record is found by in an index: a value taken from it, and that value's bytes in order.
+"""The value by which a secondary index finds a record, and its order-preserving encoding.
 
 A *source* says where the value is: `key`, `header:NAME`, or `value:` and a JSON pointer (RFC 6901;
 `value:` alone is the whole value). A value's bytes count as JSON if all of them are one JSON text,
@@ -13,8 +13,8 @@ their size and type; texts (msgpack's binary too) byte by byte. In an index a va
     number              4 │ float64, order-preserving, 8 │ what is missing to the exact integer
     text                5 │ bytes, 00 as 00 ff │ 00 00
 
-and `memcmp` orders these as the values. A text is cut to TEXT_BYTES_MAX: who meets one that was cut
-looks at the record itself.
+and `memcmp` orders these like the values. A text is cut to TEXT_BYTES_MAX: a search that meets a
+cut one compares the record itself.
 """
 
 from __future__ import annotations
@@ -49,38 +49,38 @@ _BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, Rec
 
 
 TermType: TypeAlias = Literal["auto", "text", "json"]
-"""The type of a value asked for: a text as it stands, or what that says in JSON. `auto`: where an
-index is on JSON, what it says, if it is some; else a text.
+"""The type of a search term: literal `text`, or `json`.
+
+`auto` means JSON if the index is on the record's value and the term parses as JSON, else text.
 """
 
 
 class Value(NamedTuple):
-    """Compares as the index orders."""
+    """A record's indexed value; values compare in the order of the index."""
 
     rank: int
     exact: Any
-    """A number or bytes, 0 for the others."""
+    """The number or the bytes; 0 for null, false and true."""
 
 
 Find: TypeAlias = Callable[[StoredRecord], Value | None]
 
 
 class Source(NamedTuple):
-    """Where a record's value is."""
+    """The place of a record's indexed value, as functions that extract and parse such values."""
 
     find: Find
-    """The value of a record; None if it has none."""
+    """A function that returns a record's value, None if it has none."""
     entries: Callable[[Iterable[StoredRecord]], list[bytes]]
-    """Of the records that have a value: that, encoded, with the offset behind it."""
+    """A function that returns the tree keys (encoded value, offset) of the records with a value."""
     parse: Callable[[bytes], Value]
-    """The value that somebody asks for: the text itself, or where values are JSON what it says in
-    JSON, if it is null, a truth value, a number or a string in quotes."""
+    """A function that parses a search term: as text, or as a JSON scalar if values are JSON."""
     needle: Callable[[bytes], bytes] | None
-    """Bytes that stand in every batch that has a text; None: a text may be written in many ways."""
+    """A function that returns bytes found in every batch with a given text; None for JSON."""
 
 
 def source_of(on: str) -> Source:
-    """Raises ValueError for anything but `key`, `header:NAME`, `value:` and `value:/pointer`."""
+    """Parse `key`, `header:NAME`, `value:` or `value:/pointer`. Raises ValueError."""
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
         return Source(_find_key, _key_entries, text, needle=_counted)
@@ -89,14 +89,13 @@ def source_of(on: str) -> Source:
     if kind == "value" and colon:
         parts = _parts(rest)
         find = partial(_inside, parts)
+        # No needle: JSON can spell one text in many ways.
         return _source(lambda record: find(record.value), parse_literal, needle=None)
     raise ValueError("wanted key, header:NAME or value:/json/pointer")
 
 
 def _counted(key: bytes) -> bytes:
-    """Return a key behind the last byte of its length, which msgpack has there in any case: `k17`
-    is not found in `k170`.
-    """
+    """Prefix a key with the last byte of its msgpack length, so `k17` does not match `k170`."""
     return bytes([len(key) & 0xFF]) + key
 
 
@@ -111,7 +110,7 @@ def _source(
 
 
 def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
-    """The same for keys, of which there are many: three times as fast."""
+    """Return the tree keys for an index on record keys, three times as fast as `_source` would."""
     return [
         _TEXT_TAG + key + _END + _OFFSET(record.offset)
         if len(key) <= TEXT_BYTES_MAX and 0 not in key
@@ -168,7 +167,7 @@ def _inside(parts: list[str], data: bytes | None) -> Value | None:
 
 
 def _place(part: str) -> int | None:
-    """The place in an array that a part of a pointer names."""
+    """Return the array position that a part of a JSON pointer names, if it is a number."""
     return int(part) if _PLACE.fullmatch(part) else None
 
 
@@ -180,7 +179,7 @@ def _document(data: bytes) -> Any:
 
 
 def _is_deep(document: Any) -> bool:
-    """Whether decoding it could fail elsewhere, where less stack is left."""
+    """Tell whether nesting exceeds NESTING_MAX: decoding might then fail on a deeper stack."""
     level = [document] if type(document) in (dict, list) else []
     for _ in range(NESTING_MAX):
         if not level:
@@ -195,7 +194,7 @@ def _is_deep(document: Any) -> bool:
 
 
 def value_of(found: Any) -> Value | None:
-    """The value of what JSON or msgpack holds at a place; None if it cannot be in an index."""
+    """Return the Value of a decoded JSON or msgpack item; None if it cannot be indexed."""
     kind = type(found)
     if kind is str:
         return Value(TEXT, found.encode())
@@ -227,7 +226,7 @@ def parse_literal(asked: bytes) -> Value:
 
 
 def encode(value: Value) -> bytes:
-    """The value's bytes in an index."""
+    """Return the value's bytes in an index."""
     rank = value.rank
     if rank == TEXT:
         return _TEXT_TAG + escaped(value.exact) + _END
@@ -237,22 +236,24 @@ def encode(value: Value) -> bytes:
 
 
 def is_cut(value: Value) -> bool:
-    """Whether other values may have the same bytes in an index."""
+    """Tell whether a text is so long that others may have the same bytes in an index."""
     return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX
 
 
 def escaped(data: bytes) -> bytes:
-    """`data` as it stands in an index, cut, without its end."""
+    """Return `data` cut and escaped as in an index, without the terminator."""
     cut = data[:TEXT_BYTES_MAX]
     if 0 not in cut:
         return cut
     cut = cut.replace(b"\0", b"\0\xff")[:TEXT_BYTES_MAX]
+    # The cut may have split the pair 00 ff.
     return cut[:-1] if cut.endswith(b"\0") else cut
 
 
 def _number(number: int | float) -> bytes:
     near = float(number) + 0.0  # one zero, not two
     bits = _BITS.unpack(_FLOAT.pack(near))[0]
+    # Flipping all bits of a negative float, and the sign of another, makes the bytes sort like it.
     head = _BITS.pack(bits ^ (2**64 - 1) if bits & _SIGN else bits | _SIGN)
     rest = int(number) - int(near) if type(number) is int else 0
     size = (abs(rest).bit_length() + 7) // 8

@@ -1,4 +1,4 @@
-"""What a look at a stopped node's files finds."""
+"""The findings of an inspection of a stopped node's files."""
 
 from __future__ import annotations
 
@@ -9,20 +9,18 @@ from ..errors import CorruptBatch, Damaged
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """Something that is not as a clean stop leaves it."""
+    """A place in a file that is not as a clean stop leaves it."""
 
     path: str
     position: int
-    """The byte from which on it is so."""
+    """The first byte concerned."""
     reason: str
     is_damage: bool = True
-    """Bytes that were promised to be durable are bad or gone. If not, it is what a crash leaves,
-    and the next start deals with it.
-    """
+    """True if known-durable bytes are bad or gone; False for a crash's harmless remains."""
     offset: int | None = None
-    """The record that is due there, in a stream's file."""
+    """The offset of the record that is due there, in a stream's file."""
     index: int | None = None
-    """The Raft entry that is due there, in the write-ahead log."""
+    """The Raft index of the entry that is due there, in the write-ahead log."""
 
     @classmethod
     def of(cls, error: Damaged | CorruptBatch, path: str, *, index: int | None = None) -> Finding:
@@ -30,7 +28,7 @@ class Finding:
 
     @property
     def place(self) -> str:
-        """Return the position in words."""
+        """The position in words, with the offset or Raft index if there is one."""
         words = f"byte {self.position}"
         if self.offset is not None:
             words += f", offset {self.offset}"

@@ -1,7 +1,7 @@
 """The scan of a stopped node's log yields its batches in order, each checked against the last.
 
-Where a `Log` checks what a reader asks for, this checks everything: checksums, offsets without a
-gap, the chain of digests, and that the index points at batches.
+A `Log` checks only what is read. This checks everything: checksums, offsets without a gap, the
+chain of digests, and that the offset index points at batches.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class FilePart(NamedTuple):
 class PlacedBatch(NamedTuple):
     path: str
     position: int
-    """In the segment."""
+    """The batch's position in the segment."""
     batch: Batch
 
 
@@ -40,9 +40,9 @@ class LogScan:
 
     def __init__(self, files: FileSystem) -> None:
         self.next_offset: int | None = None
-        """Where the next batch has to begin; None if that is not known."""
+        """The offset at which the next batch has to begin; None if unknown."""
         self.digest: bytes | None = None
-        """Of the newest batch; None if that is not known."""
+        """The digest of the newest batch; None if unknown."""
         self._files = files
 
     def segment(
@@ -53,10 +53,10 @@ class LogScan:
         known_durable: int,
         seam: Compacted | None = None,
     ) -> Iterator[PlacedBatch | Finding]:
-        """Yield the batches of the next segment, up to the first that is bad.
+        """Yield the batches of the next segment, up to the first bad one.
 
-        What is bad at a position below `known_durable` is damage, behind that what a crash leaves.
-        Of a segment that compaction made, `seam` says what the batch behind it carries.
+        A fault at a position below `known_durable` is damage, a later one the remains of a crash.
+        For a compacted segment, `seam` says what the next segment's first batch carries.
         """
         if self.next_offset not in (None, base_offset):
             reason = f"the segment begins where offset {self.next_offset} is due"
@@ -80,7 +80,7 @@ class LogScan:
             self.digest = seam.bridge
 
     def continuation(self, part: FilePart) -> Iterator[PlacedBatch | Finding]:
-        """Yield the batches of a file that begins in the middle of a segment; nobody vouches."""
+        """Yield the batches of a file that begins in mid-segment, none of it known durable."""
         self.next_offset = self.digest = None
         try:
             yield from self._part(part)
@@ -124,15 +124,15 @@ class LogScan:
 
 
 class IndexCheck:
-    """An index file beside the batches of its segment, which are shown to it in order."""
+    """A comparison of an offset index with its segment's batches, which it is shown in order."""
 
     def __init__(self, files: FileSystem, path: str, base_offset: int) -> None:
-        """A file that is missing is no fault: an index is derived, and made when it is needed."""
+        """Read the index file. A missing one is no fault: an offset index is built when needed."""
         self.path = path
         self.fault: str | None = None
-        """Why it does not fit."""
+        """The reason why the index does not fit the batches, once one is found."""
         self.position = 0
-        """Where in the file."""
+        """The position of that fault in the index file."""
         self._base_offset = base_offset
         self._number = 0
         try:
@@ -146,10 +146,7 @@ class IndexCheck:
         offset, position = self._entries[self._number]
         if position > placed.position:
             return
-        if (position, offset) == (
-            placed.position,
-            placed.batch.base_offset - self._base_offset,
-        ):
+        if (position, offset) == (placed.position, placed.batch.base_offset - self._base_offset):
             self._number += 1
             return
         self.fault = f"an entry for offset {self._base_offset + offset} at byte {position}"
@@ -157,7 +154,7 @@ class IndexCheck:
         self.position = 8 * self._number
 
     def end(self) -> None:
-        """All batches were shown: what is left points behind them."""
+        """Report entries that are left over after all batches were shown."""
         if self._number < len(self._entries) and self.fault is None:
             self.fault = "an entry points behind the end of the store"
             self.position = 8 * self._number

@@ -1,4 +1,4 @@
-"""A file system for looking only: no call changes a byte or a name on disk."""
+"""A file system for inspection: no call changes a byte or a name on disk."""
 
 from __future__ import annotations
 
@@ -22,9 +22,7 @@ class ReadOnlyFile(OsFile):
     """A file of which the disk may have lost blocks."""
 
     def read_at(self, position: int, length: int) -> bytes:
-        """Return bytes; those that the disk cannot read any more count as zeros, so that who looks
-        goes on behind them.
-        """
+        """Read with zeros for the blocks that the disk cannot read, so that a scan can go on."""
         length = max(0, min(length, self.size() - position))
         return read_around_bad_blocks(super().read_at, position, length)
 
@@ -32,7 +30,7 @@ class ReadOnlyFile(OsFile):
 class ReadOnlyFileSystem(OsFileSystem):
     """A `FileSystem` that raises OSError (EROFS) for whatever would change something.
 
-    What would change an open file the kernel refuses, because it is opened for reading.
+    Files are opened read-only, so the kernel refuses changes to them.
     """
 
     def open(self, path: str, *, create: bool = False) -> File:
@@ -56,9 +54,7 @@ class ReadOnlyFileSystem(OsFileSystem):
         _refuse(path)
 
     def lock(self, path: str) -> Lock:
-        """Share the lock with others that only look, if its file is there; raise FolderLocked if a
-        writer holds it. No writer gets it as long as this one is held.
-        """
+        """Take the existing lock file shared, which keeps writers out. Raises FolderLocked."""
         return take_lock(path, os.O_RDONLY, fcntl.LOCK_SH)
 
 

@@ -1,8 +1,7 @@
-"""A data folder that no node runs on, to be looked at. Nothing in it is changed or created.
+"""The data folder of a stopped node, open for inspection. Nothing in it is changed or created.
 
-The lock is shared with others that look; while it is held no node starts, so that what is found is
-not half of what a node is just writing. Folders without the file of the lock, copies for example,
-are looked at without it.
+The lock is shared with other inspections. While it is held no node starts, so nothing half-written
+is reported. A folder without a lock file, such as a copy, is inspected without the lock.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ from contextlib import ExitStack
 from typing import Self
 
 from ..errors import Damaged, WrongFormat
-from ..filesystem import FileSystem
+from ..filesystem import FileSystem, file_size
 from ..folder.data_folder import (
     ASIDE_SUFFIX,
     FORMAT_NAME,
@@ -29,7 +28,7 @@ from .read_only import READ_ONLY_FILES
 
 
 class StoppedFolder:
-    """See the module; `open` makes one."""
+    """A data folder under a shared lock; `open` makes one."""
 
     def __init__(self, path: str, files: FileSystem, held: ExitStack) -> None:
         self.path = path
@@ -37,14 +36,16 @@ class StoppedFolder:
         self.streams_folder = f"{path}/streams"
         self.files = files
         self.mark: NodeMark | None = None
-        """None if it cannot be read."""
+        """The contents of the file `node`; None if it cannot be read."""
         self.findings: list[Finding] = []
-        """What is wrong with the marks themselves."""
+        """Faults of the files `node` and `format`, and remarks on data that was set aside."""
         self._held = held
 
     @classmethod
     def open(cls, path: str, files: FileSystem = READ_ONLY_FILES) -> StoppedFolder:
-        """Raises FolderLocked while a node has it, WrongFormat if it is another version's or no
+        """Lock the folder and read its marks.
+
+        Raises FolderLocked while a node runs on it, WrongFormat if it is another version's or no
         data folder at all, OSError.
         """
         path = posixpath.normpath(path)
@@ -62,22 +63,16 @@ class StoppedFolder:
         return f"{self.streams_folder}/{number:010d}"
 
     def relative(self, path: str) -> str:
-        """Return a path inside the folder as seen from there."""
+        """Return `path` relative to the data folder."""
         return path.removeprefix(f"{self.path}/")
 
     def list_inside(self, path: str) -> list[str]:
-        """Return the names in one of its folders; none if that is not there."""
+        """Return the names in a subfolder; none if it is missing."""
         return self.files.listdir(path) if self.files.exists(path) else []
 
     def size_of(self, path: str) -> int:
         """Return the length of a file; 0 if it is not there."""
-        if not self.files.exists(path):
-            return 0
-        file = self.files.open(path)
-        try:
-            return file.size()
-        finally:
-            file.close()
+        return file_size(self.files, path) if self.files.exists(path) else 0
 
     def _read_marks(self) -> Iterator[Finding]:
         files, path = self.files, self.path

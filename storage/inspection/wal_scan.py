@@ -1,12 +1,13 @@
-"""Every frame of a stopped node's write-ahead log, as it lies there; nothing is changed.
+"""The scan of a stopped node's write-ahead log yields every frame, and changes nothing.
 
 Recovery reads only the segments it needs, and cuts a torn end; this scan reads all of them, and
-goes on behind damage. Both read through `wal/replay.py`, which judges what is torn and what damage.
+goes on past damage. Both use `wal/replay.py`, which tells a torn end from damage.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 
 from ..errors import Damaged
@@ -24,15 +25,15 @@ class PlacedFrame:
     path: str
     position: int
     size: int
-    """Bytes in the file, padding included."""
+    """The frame's length in the file, padding included."""
     frame: WalFrame
 
 
 class WalScan:
     """One pass over the segment files, oldest first.
 
-    `image` is what the files passed so far say of the log: None before the first readable one. A
-    segment that is damaged is left at the damage, and the next one begins a new image.
+    `image` describes the log by the files passed so far: None before the first readable one. The
+    scan leaves a damaged segment at the damage, and begins a new image with the next one.
     """
 
     def __init__(self, files: FileSystem, folder: str) -> None:
@@ -42,7 +43,7 @@ class WalScan:
         self._folder = folder
 
     def run(self) -> Iterator[PlacedFrame | Finding]:
-        """Raises OSError."""
+        """Yield every frame and every finding, in file order. Raises OSError."""
         sequences = list_segments(self._files, self._folder)
         segments: dict[int, WalSegment] = {}
         for sequence in sequences:
@@ -77,8 +78,7 @@ class WalScan:
         if self.image is None:
             self.image = Image(segment.header, Locations())
             self._oldest = segment.header.sequence
-        file = self._files.open(segment.path)
-        try:
+        with closing(self._files.open(segment.path)) as file:
             header = WalFrameReader(file, segment.seed, position=0).next()
             assert header is not None, "it was read before"
             yield PlacedFrame(segment.path, 0, segment.header_end, header)
@@ -100,8 +100,6 @@ class WalScan:
                 reason = f"torn end: the next start cuts {torn_bytes} bytes"
                 reason += " that nobody was promised, or that were here before"
                 yield Finding(segment.path, position, reason, is_damage=False, index=due)
-        finally:
-            file.close()
 
 
 def _singly(taken: list[Entry] | WalFrame, known_durable: int) -> list[WalFrame]:

@@ -1,1 +1,1 @@
-"""One stream: its segments, one behind the other; append, read, trim, open, mend."""
+"""One stream's log of consecutive segments: open, append, read, trim, repair."""

@@ -1,8 +1,8 @@
 """The chain of a log: each batch carries the digest of the batch before it as its `chain`.
 
 Compaction removes batches that others are chained to. So where a compacted segment ends, at a
-*seam*, the next batch carries the `bridge` that was kept of that segment (`state.Compacted`). Who
-opened the log by its files alone does not know it, and cannot check that one link.
+*seam*, the next batch carries the `bridge` digest that a checkpoint keeps for that segment
+(`state.Compacted`). A log opened without a checkpoint lacks it, and cannot check that one link.
 """
 
 from __future__ import annotations
@@ -13,15 +13,13 @@ from .segment_list import SegmentList
 
 
 class Chain:
-    """Says what batches have to carry, across segments."""
+    """The expected `chain` of a log's batches, across segments and seams."""
 
     def __init__(self, segments: SegmentList) -> None:
         self._segments = segments
 
     def at_segment(self, base_offset: int) -> bytes | None:
-        """Return what the first batch of the segment that begins there has to carry; None if that
-        is unknown.
-        """
+        """Return the `chain` of the first batch of the segment at `base_offset`, if it is known."""
         if base_offset == 0:
             return CHAIN_START
         sealed = self._segments.sealed
@@ -32,9 +30,9 @@ class Chain:
         return before.last_digest if before is not None and before.last is not None else None
 
     def behind(self, batch: Batch) -> bytes | None:
-        """Return what the batch behind `batch` has to carry; None if that is unknown.
+        """Return the `chain` of the batch after `batch`; None if it is unknown.
 
-        Raises DamagedBatch for a compacted segment's last batch that is not the right one.
+        Raises DamagedBatch if `batch` ends a compacted segment and has the wrong digest.
         """
         known = self._segments.sealed.ending_at(batch.next_offset)
         if known is None or not known.generation:
@@ -47,18 +45,18 @@ class Chain:
         return known.seam.bridge
 
     def behind_newest(self, segment: Segment) -> bytes:
-        """Return what the next batch has to carry; `segment` has the newest one."""
+        """Return the `chain` of the next batch to be appended; `segment` has the newest one."""
         # If an empty segment is active, the one before it may have been compacted.
         is_active = segment is self._segments.active
         chain = None if is_active else self.at_segment(segment.next_offset)
         return chain or segment.last_digest
 
     def last_digest(self, segment: Segment) -> bytes | None:
-        """Return the digest that was kept of a compacted segment's last batch, if one was."""
+        """Return the recorded digest of a compacted segment's last batch, if there is one."""
         known = self._segments.sealed.ending_at(segment.next_offset)
         return known.seam.digest if known is not None and known.seam is not None else None
 
     def is_seam(self, offset: int) -> bool:
-        """Does a compacted segment end there?"""
+        """Tell whether a compacted segment ends at `offset`."""
         known = self._segments.sealed.ending_at(offset)
         return known is not None and known.generation > 0

@@ -1,7 +1,7 @@
-"""Idle segments are sealed ones that stay open after a read, of one log or of all of a node's.
+"""Idle segments: sealed ones that stay open after a read, for one log or all logs of a node.
 
-Opening one costs more than a read does: two files, two maps, and a walk over its end. What stays
-open costs four descriptors: a map has its own. The one that was used longest ago is closed first.
+Opening one costs more than a read: two files, two maps, and a walk over its end. An open one costs
+four descriptors, since a map has its own. The least recently used is closed first.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ OPEN_MAX: Final = 32
 
 
 class IdleSegments:
-    """By folder and base offset. No lock: logs that share it are used by one thread."""
+    """Open segments by folder and base offset. No lock: logs that share it use one thread."""
 
     def __init__(self, open_max: int = OPEN_MAX) -> None:
         self._open_max = open_max
@@ -45,7 +45,7 @@ class IdleSegments:
             segment.close()
 
     def close_all(self, folder: str) -> None:
-        """Close those of one log."""
+        """Close all segments of the log in `folder`."""
         for of, base_offset in list(self._segments):
             if of == folder:
                 self.close(folder, base_offset)

@@ -1,13 +1,13 @@
-"""A log: the segments of one folder, one behind the other.
+"""A log: the consecutive segments of one folder.
 
 - Offsets are dense: a batch is only taken at the log end offset.
-- All segments but the last are sealed: they never change, whatever is appended. Compaction puts
-  another one in the place of some, with fewer records at the same offsets.
-- Whole segments are trimmed away: a log may begin in the middle of its first one. The newest stays,
-  unless whoever trims keeps the log end offset and the chain.
-- Nothing is durable before `sync`. What it returns is a promise that a checkpoint can keep and give
-  back to `Log.open` as `vouched`; a log opened without one relies on its files alone.
-- After a failed write nothing works any more (`Poisoned`): what reached the disk is unknown.
+- All segments but the last are sealed: appends never change them. Compaction replaces some by one
+  with fewer records at the same offsets.
+- A trim removes whole segments only, so a log may begin in the middle of its first one. The newest
+  stays, unless the caller keeps the log end offset and the chain elsewhere.
+- Nothing is durable before `sync`. It returns the known-durable state, which a checkpoint can keep
+  and pass to `Log.open` as `vouched`; a log opened without one relies on its files alone.
+- After a failed write every call raises `Poisoned`: what reached the disk is unknown.
 
 A `Log` has no lock: one thread at a time.
 """
@@ -16,7 +16,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from types import TracebackType
 from typing import ClassVar, Self
 
 from ..batches.batch import CHAIN_START, Batch, build_batch
@@ -58,13 +57,11 @@ class Log:
         """The newest batch's digest, which the next one carries as its `chain`."""
         self._segments = SegmentList(folder, config, files, idle)
         self.chain = Chain(self._segments)
-        """What each batch has to carry of the one before it, across segments."""
+        """The expected `chain` of each batch, across segments."""
         self.swaps = 0
-        """How often a segment took the place of others."""
+        """The number of times that a compacted segment has replaced others."""
         self.keeps_trimmed = False
-        """Segments stay although they are trimmed, until a trim without it: a compaction that is
-        agreed upon needs them.
-        """
+        """True while a committed compaction needs trimmed segments; a later trim drops them."""
         self._failure: BaseException | None = None
         self._is_closed = False
 
@@ -79,21 +76,21 @@ class Log:
         on_damage: Callable[[DamagedBatch], None] | None = None,
         idle: IdleSegments | None = None,
     ) -> Log:
-        """Open the log in `folder`, or begin one.
+        """Open the log in `folder`, or create one. Blocks.
 
-        With `vouched`, the state an earlier `sync` returned, the log is exactly that: segments it
-        does not list are removed, longer files cut, and Damaged is raised if one is missing or
-        shorter, or if its last batch cannot be read. With `on_damage`, which is told, such a log is
-        opened all the same, to be repaired: missing bytes are damaged ones, and the newest batch
-        may be unknown until the next. Reads no more than the end of the last segment.
+        With `vouched`, the known-durable state that an earlier `sync` returned, the log is exactly
+        that: unlisted segments are removed and longer files cut. Only the end of the last segment
+        is read. Raises Damaged if a file is missing or too short, or if the last batch cannot be
+        read. With `on_damage` such a log opens all the same, for repair, and the callback is told:
+        missing bytes count as damaged, and the newest batch may be unknown until the next append.
 
-        Without, the log is what the files hold: it begins where its first segment does, a trim into
-        the middle of that one is forgotten; the last segment is walked, a torn tail is cut, and
-        Damaged is raised if there is a good batch behind a bad one. Such a log syncs a segment
-        before it begins the next one: only its last segment can be torn.
+        Without `vouched` the log is what the files hold. It begins where its first segment does: a
+        trim into the middle of that one is forgotten. The last segment is walked and a torn tail is
+        cut; raises Damaged if a good batch follows a bad one. Such a log syncs a segment before it
+        begins the next, so only its last segment can be torn.
 
-        Sealed segments are checked when they are read; some stay open, in `idle` if logs of one
-        thread share it. Blocks.
+        Sealed segments are checked when they are read. Some stay open, in `idle` if the logs of one
+        thread share it.
         """
         log = cls(folder, config, files, IdleSegments() if idle is None else idle)
         try:
@@ -118,7 +115,7 @@ class Log:
 
     @property
     def size_bytes(self) -> int:
-        """Bytes of all batches."""
+        """The size of all batches, in bytes."""
         return self._segments.size_bytes
 
     @property
@@ -126,7 +123,7 @@ class Log:
         return self._segments.count
 
     def append(self, batches: Sequence[Batch]) -> None:
-        """Write batches at the log end, those for one segment in one write.
+        """Write batches at the log end, with one write per segment.
 
         On return they can be read; `sync` makes them durable. Raises ValueError, with nothing
         written, if one does not begin where the one before it ended.
@@ -162,9 +159,10 @@ class Log:
         return batch
 
     def roll(self, *, begins: bool = False) -> None:
-        """Seal the active segment: the next batch begins another one, unless that `begins` now.
+        """Seal the active segment; the next batch begins a new one, or with `begins` this call.
 
-        Else nothing on disk says so: a log opened before that batch goes on in its last segment.
+        Without `begins` nothing on disk records the roll: a log reopened before the next batch goes
+        on in its last segment.
         """
         self._check()
         with self._writing():
@@ -173,10 +171,10 @@ class Log:
                 self._segments.begin(self.log_end_offset)
 
     def trim(self, before: int, *, keeps_newest: bool = True) -> None:
-        """Begin the log at `before`, at once; below the log start offset it changes nothing.
+        """Move the log start offset up to `before`, at once; a lower `before` changes nothing.
 
-        Sealed segments wholly below leave the log, now or once they are sealed; the newest only
-        without `keeps_newest`: then a checkpoint alone can open the log. Files stay until
+        Segments wholly below it leave the log, now or once they are sealed. The newest does so only
+        without `keeps_newest`, and then only a checkpoint can open the log. Files stay until
         `remove_trimmed`. Raises OffsetOutOfRange above the log end offset.
         """
         self._check()
@@ -191,7 +189,7 @@ class Log:
     def remove_trimmed(self) -> None:
         """Remove the files of segments that were trimmed away, or replaced by compaction.
 
-        A checkpoint that still lists them could not be opened any more: first save what `sync`
+        A checkpoint that still lists them cannot be opened afterwards: first save what `sync`
         returns after the trim, then remove.
         """
         self._check()
@@ -202,7 +200,7 @@ class Log:
 
     @property
     def first_offset(self) -> int:
-        """The first offset in the files: above it by a trim is only what can be read."""
+        """The first offset in the files; a trim may have put `log_start_offset` above it."""
         extents = self._segments.extents()
         return extents[0][0] if extents else self.log_end_offset
 
@@ -211,11 +209,10 @@ class Log:
     ) -> list[Batch]:
         """Return whole batches from the one that holds `offset`; none at the log end.
 
-        One at least, further ones as long as all together stay within `bytes_max`; across segments,
-        but none that begins at or behind `end`, if a segment does.
-        Reads, and keeps in memory while the batches live, little more than it returns. Raises
-        OffsetOutOfRange (`below_start`: only below `first_offset`), and DamagedBatch where a batch
-        is not what was written.
+        Returns at least one batch, and more while all together stay within `bytes_max`. The read
+        crosses segments, but enters none that begins at or after `end`. It reads, and pins in
+        memory, little more than it returns. With `below_start` it may begin at `first_offset`.
+        Raises OffsetOutOfRange, and DamagedBatch where a batch is not what was written.
         """
         self._check()
         start = self.first_offset if below_start else self.log_start_offset
@@ -235,11 +232,10 @@ class Log:
         return found
 
     def find_timestamp(self, timestamp: int, start: int | None = None) -> int:
-        """Return an offset before which no record from `start` (by default all) on is at or after
-        `timestamp` (ms): the base offset of the first batch with such a record, or the log end
-        offset.
+        """Return the base offset of the first batch with a record at or after `timestamp` (ms).
 
-        Raises DamagedBatch, OffsetOutOfRange.
+        Searches from offset `start` (by default the log start) and returns no less than that; the
+        log end offset if there is no such record. Raises DamagedBatch, OffsetOutOfRange.
         """
         self._check()
         start = self.log_start_offset if start is None else start
@@ -257,7 +253,7 @@ class Log:
         return range(segment.base_offset, segment.next_offset)
 
     def check(self, base_offset: int, position: int, length: int) -> None:
-        """Check all batches that reach into a range of the segment `base_offset`.
+        """Check all batches that overlap a byte range of the segment at `base_offset`.
 
         Raises DamagedBatch, OffsetOutOfRange if there is no such segment.
         """
@@ -266,22 +262,22 @@ class Log:
             segment.check(position, length)
 
     def distrust(self, offset: int, reason: str) -> DamagedBatch:
-        """Return that the batch at `offset`, which can be read, is not the right one.
+        """Return the DamagedBatch for a readable batch at `offset` that is not the right one.
 
         Raises DamagedBatch if there is damage before it, OffsetOutOfRange.
         """
         return self._kept_segment_of(offset).distrust(offset, reason)
 
     def mend(self, offset: int, data: bytes) -> tuple[Batch, int]:
-        """Put another copy of damaged batches in their place; durable on return.
+        """Repair damaged batches with a good copy of them; durable on return.
 
-        `data` are batches from `offset` on, where DamagedBatch said; what is in there of the next
-        segment, and half a batch, is ignored. What is the same already is not written. Returns the
-        last batch and how many bytes were written.
+        `data` holds batches from `offset` on, the one that DamagedBatch named. Batches of the next
+        segment and a partial last one are ignored, and intact ones are not rewritten. Returns the
+        last batch and the number of bytes written.
 
-        Raises BadCopy unless they are what is missing: whole, without a gap, chained to what is
-        before and behind them; DamagedBatch if there is damage before them, or if the disk does not
-        take them and the damage stays; OffsetOutOfRange; OSError if they cannot be made durable.
+        Raises BadCopy unless the batches fit: whole, without a gap, and chained to their
+        neighbours; DamagedBatch if there is damage before them, or if the disk refuses the write
+        and the damage stays; OffsetOutOfRange; OSError if they cannot be made durable.
         """
         self._check()
         segment = self._kept_segment_of(offset)
@@ -308,7 +304,7 @@ class Log:
         return self._segments.compactable()
 
     def generation_at(self, offset: int) -> int:
-        """Return the generation of the segment that holds `offset`; one does."""
+        """Return the generation of the segment that holds `offset`, which must be in the files."""
         self._check()
         known = self._segments.sealed.holding(offset)
         return known.generation if known is not None else 0
@@ -318,15 +314,13 @@ class Log:
         return self._segments.bytes_max
 
     def new_segment(self, name: SegmentName) -> SegmentWriter:
-        """Begin a segment that is to take the place of others."""
+        """Begin writing a segment that is to replace others."""
         self._check()
         segments = self._segments
         return SegmentWriter(segments.files, segments.folder, name, segments.interval_bytes)
 
     def swap(self, new: SealedSegment) -> None:
-        """Put a segment that compaction made, durable under its new name, in the place of those
-        it was made of, at once. Their files stay until `remove_trimmed`.
-        """
+        """Replace segments by their compacted one; the old files stay until `remove_trimmed`."""
         self._check()
         assert new.seam is not None, "no other segment takes the place of others"
         with self._writing():
@@ -334,11 +328,11 @@ class Log:
             self.swaps += 1
 
     def records(self, start: int | None = None) -> Iterator[StoredRecord]:
-        """Yield the records from offset `start` (by default all) to where the log ends meanwhile.
+        """Yield the records from offset `start` (by default the log start) to the log end.
 
-        Reads in pieces, so that memory does not grow with the log; what is appended while somebody
-        iterates is yielded, too. Raises what `read` raises, OffsetOutOfRange also for records that
-        are trimmed before they are reached.
+        Reads in pieces, so that memory does not grow with the log; records appended meanwhile are
+        yielded too. Raises what `read` raises, OffsetOutOfRange also for records that are trimmed
+        before they are reached.
         """
         offset = self.log_start_offset if start is None else start
         while batches := self.read(offset, _PIECE_BYTES):
@@ -347,7 +341,7 @@ class Log:
             offset = batches[-1].next_offset
 
     def sync(self) -> LogState:
-        """Make all that was appended durable, files and their names, and return what that is."""
+        """Make all appends durable, files and their names, and return the known-durable state."""
         self._check()
         with self._writing():
             self._segments.sync()
@@ -368,12 +362,7 @@ class Log:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *error: object) -> None:
         self.close()
 
     def _drop_trimmed(self, *, keeps_newest: bool = True) -> None:
@@ -392,7 +381,7 @@ class Log:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Poison the log if the block fails: a write cut short anywhere leaves it unknown."""
+        """Poison the log if the block fails: after a write cut short its files are unknown."""
         try:
             yield
         except BaseException as error:

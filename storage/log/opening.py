@@ -1,4 +1,4 @@
-"""Opening a log: its list of segments is filled by a checkpoint's word, or by the files alone.
+"""Opening a log: its list of segments comes from a checkpoint, or from the files alone.
 
 `recovery.py` decides what the files hold.
 """
@@ -20,10 +20,11 @@ from .state import LogState
 OnDamage: TypeAlias = Callable[[DamagedBatch], None]
 
 _CHECKPOINTED_UNSYNCED_MAX = 8
+"""The sealed segments of a checkpointed log that may stay unsynced, and so open."""
 
 
 def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
-    """Make the folder if it is missing; drop what an earlier process was about to make."""
+    """Create the folder if it is missing; remove an earlier process's unfinished segments."""
     files, folder = segments.files, segments.folder
     if not files.exists(folder):
         files.make_folder(folder)
@@ -34,7 +35,7 @@ def prepare_folder(segments: SegmentList, *, is_durable: bool) -> None:
 
 
 def find(segments: SegmentList) -> tuple[int, int]:
-    """Take what the files hold; return where the log begins and ends. Raises Damaged."""
+    """List the segments in the files; return the log start and end offset. Raises Damaged."""
     files, folder, interval = segments.files, segments.folder, segments.interval_bytes
     there = segment_names(files.listdir(folder))
     names = without_replaced(files, folder, there, interval)
@@ -52,18 +53,18 @@ def find(segments: SegmentList) -> tuple[int, int]:
 def take_known_durable(
     segments: SegmentList, known_durable: LogState, on_damage: OnDamage | None
 ) -> tuple[int, int]:
-    """Take what `known_durable` lists, and remove all else; return where the log begins and ends.
+    """List the known-durable segments, remove all others; return the log start and end offset.
 
-    Raises Damaged; with `on_damage` a file that lacks bytes is filled up, and where its damage
-    begins is told.
+    Raises Damaged. With `on_damage` a short file is filled with zeros instead, and the callback is
+    told where the damage begins.
     """
     segments.unsynced_max = _CHECKPOINTED_UNSYNCED_MAX
     files, folder, names = segments.files, segments.folder, known_durable.names()
     named = [(name, size) for name, (_, size) in zip(names, known_durable.segments, strict=True)]
     filled = cut_to_known_durable(files, folder, named, fills=on_damage is not None)
     if any(size == 0 for _, size in named):
-        # A snapshot brings no file for an empty one. An earlier process may have made it, and ended
-        # before its name was durable.
+        # A snapshot brings no file for an empty segment. An earlier process may have made it, and
+        # ended before its name was durable.
         segments.note_names_changed()
     segments.remove_others(names)
     if names:
@@ -86,7 +87,7 @@ def take_known_durable(
 
 
 def _report(segment: Segment, on_damage: OnDamage) -> None:
-    """Find where the damage begins in a segment that was put zeros in."""
+    """Report where the damage begins in a segment that was filled with zeros."""
     try:
         segment.check(0, POSITION_MAX)
     except DamagedBatch as damage:

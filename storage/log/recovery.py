@@ -1,28 +1,24 @@
 """Recovery of a log decides what its files hold, when it is opened, and cuts a torn tail.
 
-Two ways. With a checkpoint's word (`cut_to_known_durable`) everything behind that word is dropped
-and nothing before it may be missing. Without (`recover_last`) only the last segment can be torn,
-since a stand-alone log syncs a segment before it begins the next one; it is walked from its
-beginning.
+With a checkpoint (`cut_to_known_durable`), everything beyond its lengths is dropped, and nothing
+within them may be missing. Without (`recover_last`), only the last segment can be torn, since a
+stand-alone log syncs a segment before it begins the next; that one is walked from its beginning.
 
-There, a bad batch with nothing good behind it is a torn tail: never synced, never promised, cut. A
-bad batch with a good one behind it is damage: nothing is cut. The good one is searched for byte by
-byte, because the bad one's size cannot be believed. A torn batch may carry whole batches inside of
-its records (a log kept in a log), so what is found counts only if its offset could follow here.
+In that walk a bad batch with no good one after it is a torn tail: never synced, so it is cut. A bad
+batch with a good one after it is damage: nothing is cut. The good one is searched for byte by byte,
+because the bad one's size cannot be trusted. A torn batch may carry whole batches inside its
+records (a log kept in a log), so a batch found counts only if its offset could follow here.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import closing
 
-from ..batches.batch import (
-    BATCH_HEADER_SIZE,
-    MAGIC,
-    VERSION,
-)
+from ..batches.batch import BATCH_HEADER_SIZE, MAGIC, VERSION
 from ..errors import CorruptBatch, Damaged
-from ..filesystem import FileSystem
+from ..filesystem import FileSystem, file_size
 from ..segments.names import SegmentName, index_path, store_path
 from ..segments.offset_index import START, IndexEntry, read_entries
 from ..segments.segment import Segment
@@ -39,8 +35,8 @@ _MARK_POSITION = 4
 def stored_sizes(
     files: FileSystem, folder: str, names: Sequence[SegmentName]
 ) -> list[tuple[int, int]]:
-    """Return (base offset, bytes) of each segment's store, as its file is long."""
-    return [(name.base_offset, _file_size(files, store_path(folder, *name))) for name in names]
+    """Return (base offset, file size in bytes) of each segment's store."""
+    return [(name.base_offset, file_size(files, store_path(folder, *name))) for name in names]
 
 
 def without_replaced(
@@ -48,8 +44,8 @@ def without_replaced(
 ) -> list[SegmentName]:
     """Return the segments of a stand-alone log, without those that compaction has replaced.
 
-    A segment that compaction made has its name only when it is whole and durable, so it counts from
-    then on. Raises Damaged if it is not whole all the same.
+    A compacted segment gets its name only when it is whole and durable, so the name alone makes it
+    count. Raises Damaged if it is not whole all the same.
     """
     ranges = [
         (name, _end_offset(files, folder, name, interval)) for name in names if name.generation
@@ -65,7 +61,7 @@ def without_replaced(
 
 
 def _end_offset(files: FileSystem, folder: str, name: SegmentName, interval: int) -> int:
-    """Return where a sealed segment ends; reads what lies behind the newest index entry."""
+    """Return the offset where a sealed segment ends, by a walk from its last index entry."""
     path, hints = store_path(folder, *name), index_path(folder, *name)
     store = Store.open(files, path, is_durable=True)
     try:
@@ -93,17 +89,16 @@ def cut_to_known_durable(
     *,
     fills: bool,
 ) -> list[int]:
-    """Cut each store to its vouched length; return the base offsets of those that were filled.
+    """Cut each store to its known-durable length; return the base offsets of those filled.
 
-    If one is missing or shorter, raises Damaged before anything is cut, or `fills` it with zeros:
-    damage like any other then. Neither is synced: after a power loss the checkpoint's word is the
-    same, and so is the cut. But the name of one that was missing is, before its length shows that
-    it is there: the next process may append to it.
+    If a store is missing or too short, raises Damaged before anything is cut, or, with `fills`,
+    pads it with zeros, which are damage like any other. Nothing is synced: after a power loss the
+    checkpoint is the same, and so is the cut.
     """
     others, filled = [], []
     for name, size in segments:
         path = store_path(folder, *name)
-        found = _file_size(files, path) if files.exists(path) else None
+        found = file_size(files, path) if files.exists(path) else None
         if found is None or found < size:
             where = "missing" if found is None else "ends here"
             damage = Damaged(path, found or 0, f"{where}; {size} bytes were vouched for")
@@ -115,20 +110,18 @@ def cut_to_known_durable(
             others.append((path, size))
     for path, size in others:
         is_missing = not files.exists(path)
-        file = files.open(path, create=is_missing)
-        try:
+        with closing(files.open(path, create=is_missing)) as file:
             if is_missing:
+                # The name first: a process that finds the right length appends without this sync.
                 files.sync_folder(folder)
             file.truncate(size)
-        finally:
-            file.close()
     return filled
 
 
 def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: int) -> Segment:
     """Open the last segment of a stand-alone log, without its torn tail if it has one.
 
-    Raises Damaged if there is a good batch behind a bad one; nothing is cut then.
+    Raises Damaged if a good batch follows a bad one; nothing is cut then.
     """
     store = Store.open(files, store_path(folder, *name), is_durable=False)
     try:
@@ -154,7 +147,7 @@ def _cut_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
 
 
 def _find_good(store: Store, position: int, due_offset: int) -> int | None:
-    """Return where at or behind `position` a good batch begins that could follow in this log."""
+    """Return the first position from `position` on with a good batch that could follow here."""
     start = position
     while start + BATCH_HEADER_SIZE <= store.size:
         chunk = store.read_at(start, _SEARCH_CHUNK_BYTES)
@@ -170,20 +163,12 @@ def _find_good(store: Store, position: int, due_offset: int) -> int | None:
 
 
 def _follows(store: Store, position: int, due_offset: int, distance: int) -> bool:
-    """Is there a good batch whose offset fits behind `distance` bytes of unreadable batches?
+    """Tell whether a good batch at `position` could follow `distance` unreadable bytes.
 
-    A record takes more than a byte, so in that many bytes there were fewer offsets than bytes.
+    A record takes more than a byte, so those bytes held fewer than `distance` offsets.
     """
     try:
         batch = store.batch_at(position)
     except CorruptBatch:
         return False
     return distance == 0 or 0 < batch.base_offset - due_offset < distance
-
-
-def _file_size(files: FileSystem, path: str) -> int:
-    file = files.open(path)
-    try:
-        return file.size()
-    finally:
-        file.close()

@@ -1,9 +1,8 @@
 """The sealed segments of a log: known by three numbers each, opened when they are read.
 
-Opening a log of thousands of segments touches none of them, and a few stay open: those read last
-(`idle_segments.py`), and those that hold bytes nobody has synced yet. A segment is synced through
-the file that wrote it: an error of writing back is told to whoever had the file open, and perhaps
-to nobody later.
+Opening a log of thousands of segments touches none of them. A few stay open: those read last
+(`idle_segments.py`), and those with unsynced bytes. A segment is synced through the descriptor that
+wrote it, because the kernel may report a write-back error to no descriptor opened later.
 """
 
 from __future__ import annotations
@@ -23,10 +22,10 @@ class SealedSegment(NamedTuple):
     base_offset: int
     next_offset: int
     size: int
-    """Bytes of its store."""
+    """The size of its store, in bytes."""
     generation: int = 0
     seam: Compacted | None = None
-    """None if it was not compacted, or nobody kept what there is to know."""
+    """The digests of a compacted segment; None for another, or if no checkpoint kept them."""
 
     @property
     def name(self) -> SegmentName:
@@ -34,7 +33,7 @@ class SealedSegment(NamedTuple):
 
 
 class SealedSegments:
-    """Ascending, one behind the other."""
+    """A log's sealed segments, ascending and without a gap."""
 
     def __init__(
         self, files: FileSystem, folder: str, interval_bytes: int, idle: IdleSegments
@@ -47,13 +46,13 @@ class SealedSegments:
         self._unsynced: OrderedDict[int, Segment] = OrderedDict()
         self._idle = idle
         self._newest: dict[int, int] = {}
-        """Largest timestamps, by base offset, of those that somebody asked for."""
+        """The largest timestamp of each segment that was searched by time, by base offset."""
 
     def __len__(self) -> int:
         return len(self._known)
 
     def extents(self) -> list[tuple[int, int]]:
-        """Return (base offset, bytes) of each."""
+        """Return (base offset, bytes) of each segment."""
         return [(segment.base_offset, segment.size) for segment in self._known]
 
     def known(self) -> list[SealedSegment]:
@@ -71,7 +70,7 @@ class SealedSegments:
         self._unsynced[segment.base_offset] = segment
 
     def drop_below(self, offset: int, *, keeps_last: bool) -> bool:
-        """Forget the segments that end at or below `offset`, synced or not; were there any?
+        """Forget the segments that end at or below `offset`; return whether there were any.
 
         The newest stays if `keeps_last`. The files are left alone.
         """
@@ -83,7 +82,7 @@ class SealedSegments:
         return count > 0
 
     def replace(self, new: SealedSegment) -> list[SealedSegment]:
-        """Put a durable segment in the place of those of the same offsets, and return them."""
+        """Put a durable segment in place of those that cover the same offsets; return these."""
         first = bisect_left(self._known, new.base_offset, key=lambda known: known.base_offset)
         last = bisect_left(self._known, new.next_offset, key=lambda known: known.next_offset)
         replaced = self._known[first : last + 1]
@@ -105,27 +104,28 @@ class SealedSegments:
         del self._known[first:end]
 
     def holding(self, offset: int) -> SealedSegment | None:
-        """Return the segment of these that holds `offset`, if one does."""
+        """Return the sealed segment that holds `offset`, unopened, if there is one."""
         number = bisect_right(self._known, offset, key=lambda known: known.base_offset) - 1
         if number < 0 or offset >= self._known[number].next_offset:
             return None
         return self._known[number]
 
     def ending_at(self, offset: int) -> SealedSegment | None:
-        """Return the segment that ends there, if there is one."""
+        """Return the segment that ends at `offset`, if there is one."""
         number = bisect_left(self._known, offset, key=lambda known: known.next_offset)
         if number < len(self._known) and self._known[number].next_offset == offset:
             return self._known[number]
         return None
 
     def find(self, offset: int) -> Segment | None:
-        """Return the segment that holds `offset`, or None if none here does."""
+        """Return the sealed segment that holds `offset`, opened, if there is one."""
         known = self.holding(offset)
         return self._opened(known) if known is not None else None
 
     def find_timestamp(self, timestamp: int, start: int) -> int | None:
-        """Return the base offset of the first batch with a record at or after `timestamp` (ms),
-        from the segment that holds `start` on; None if there is none. Raises DamagedBatch.
+        """Return the base offset of the first batch with a record at or after `timestamp` (ms).
+
+        Searches from the segment that holds `start`; None if there is none. Raises DamagedBatch.
         """
         first = bisect_right(self._known, start, key=lambda known: known.next_offset)
         for known in self._known[first:]:
@@ -139,11 +139,11 @@ class SealedSegments:
         return None
 
     def last(self) -> Segment | None:
-        """Return the newest, if there is one."""
+        """Return the newest sealed segment, opened, if there is one."""
         return self._opened(self._known[-1]) if self._known else None
 
     def sync(self, *, unsynced_max: int = 0) -> None:
-        """Make durable what was not, oldest first, until only `unsynced_max` are not."""
+        """Sync segments, oldest first, until at most `unsynced_max` are unsynced."""
         while len(self._unsynced) > unsynced_max:
             base_offset, segment = next(iter(self._unsynced.items()))
             segment.sync()

@@ -1,8 +1,8 @@
 """The segments of one log's folder: the sealed ones, and the one that is written.
 
-They lie one behind the other, without a gap. What leaves the list, because it was trimmed or others
-took its place, leaves its files behind until `remove_unlisted`. Which offsets can be read, and what
-a failed write means, is the log's business (`log.py`).
+Segments follow each other without a gap. One that leaves the list, trimmed or replaced, keeps its
+files until `remove_unlisted`. After an error in a method that writes, the state on disk is unknown:
+`log.py` handles that, and decides which offsets can be read.
 """
 
 from __future__ import annotations
@@ -11,13 +11,7 @@ from collections.abc import Sequence
 
 from ..batches.batch import Batch
 from ..filesystem import FileSystem
-from ..segments.names import (
-    NEW_SUFFIX,
-    SegmentName,
-    remove_files,
-    segment_names,
-    segment_paths,
-)
+from ..segments.names import NEW_SUFFIX, SegmentName, remove_files, segment_names, segment_paths
 from ..segments.offset_index import RELATIVE_OFFSET_MAX
 from ..segments.segment import Segment
 from .idle_segments import IdleSegments
@@ -26,7 +20,7 @@ from .state import Compacted, LogConfig
 
 
 class SegmentList:
-    """Empty at first; `opening.py` finds what is there."""
+    """The segments of one log; empty until `opening.py` fills it."""
 
     def __init__(
         self, folder: str, config: LogConfig, files: FileSystem, idle: IdleSegments
@@ -35,16 +29,16 @@ class SegmentList:
         self.files = files
         self.interval_bytes = config.index_interval_bytes
         self.bytes_max = config.segment_bytes_max
-        """A segment is sealed when the next batch would pass this."""
+        """The size limit of a segment: it is sealed when the next batch would pass this."""
         self.sealed = SealedSegments(files, folder, config.index_interval_bytes, idle)
         self.active: Segment | None = None
         self.unsynced_max = 0
-        """So many sealed segments may wait to be synced."""
+        """The number of sealed segments that may stay unsynced."""
         self.unsynced_folders: list[str] = []
         """Folders with names that are not durable."""
         self._has_trimmed = False
         self._replaced: set[SegmentName] = set()
-        """Segments whose files may still be there, while others have taken their place."""
+        """Segments that compaction has replaced, and whose files may still exist."""
 
     @property
     def size_bytes(self) -> int:
@@ -68,7 +62,7 @@ class SegmentList:
         return names
 
     def compactable(self) -> list[SealedSegment]:
-        """Return the segments that can be compacted, oldest first: all before the active one."""
+        """Return the segments that can be compacted, oldest first: all but the newest."""
         known = self.sealed.known()
         return known[:-1] if self.active is None else known
 
@@ -81,19 +75,15 @@ class SegmentList:
         return self.active if self.active and self.active.size else self.sealed.last()
 
     def holding(self, offset: int) -> Segment:
-        """Return the segment that holds `offset`; one of them does."""
+        """Return the segment that holds `offset`, which must be in the files."""
         if self.active is not None and offset >= self.active.base_offset:
             return self.active
         segment = self.sealed.find(offset)
         assert segment is not None, "segments lie one behind the other"
         return segment
 
-    # ---- what changes them; after an error nobody knows what is on disk
-
     def append(self, batches: Sequence[Batch]) -> tuple[Segment, int]:
-        """Write those of `batches` that go into one segment, the active or a new one; return the
-        segment and how many they are.
-        """
+        """Write as many `batches` as fit into one segment; return the segment and their number."""
         segment = self._segment_for(batches[0])
         count = self._fitting(segment, batches)
         segment.append(batches[:count])
@@ -117,6 +107,7 @@ class SegmentList:
         size = segment.size
         for number, batch in enumerate(batches):
             is_within = size + batch.size <= self.bytes_max
+            # An entry of the offset index has 32 bits for the offset.
             is_near = batch.base_offset - segment.base_offset <= RELATIVE_OFFSET_MAX
             if size and not (is_within and is_near):
                 return number
@@ -124,7 +115,7 @@ class SegmentList:
         return len(batches)
 
     def seal_active(self) -> None:
-        """An empty one stays: the next batch goes into it."""
+        """Seal the active segment; an empty one stays active for the next batch."""
         if self.active is not None and self.active.size:
             self.sealed.seal(self.active)
             self.active = None
@@ -139,16 +130,14 @@ class SegmentList:
         end_offset: int,
         seams: dict[int, Compacted],
     ) -> None:
-        """Take note of durable segments that were found, the last of which ends at `end_offset`."""
+        """List durable segments found at open, the last of which ends at `end_offset`."""
         next_offsets = [base for base, _ in extents[1:]] + [end_offset]
         for name, (base, size), next_offset in zip(names, extents, next_offsets, strict=False):
             segment = SealedSegment(base, next_offset, size, name.generation, seams.get(base))
             self.sealed.note(segment)
 
     def drop_below(self, offset: int, *, keeps_newest: bool) -> None:
-        """Forget the sealed segments that end at or below `offset`, the newest one unless
-        `keeps_newest`.
-        """
+        """Forget the segments that end at or below `offset`, but the newest if `keeps_newest`."""
         if not keeps_newest and self.active is not None and self.active.next_offset <= offset:
             self.seal_active()
         keeps_last = keeps_newest and self._is_last_sealed
@@ -156,8 +145,8 @@ class SegmentList:
             self._has_trimmed = True
 
     def swap(self, new: SealedSegment) -> None:
-        """Give a durable segment its name, and put it in the place of those of its offsets."""
-        # The store is what counts: it comes last.
+        """Rename a durable compacted segment's files, and list it in place of the old ones."""
+        # The store comes last: its name commits the segment.
         for path in reversed(segment_paths(self.folder, new.name)):
             if self.files.exists(path + NEW_SUFFIX):
                 self.files.rename(path + NEW_SUFFIX, path)
@@ -167,11 +156,12 @@ class SegmentList:
 
     @property
     def has_unlisted(self) -> bool:
-        """May there be files of segments that are not in the list any more?"""
+        """True if files of trimmed or replaced segments may still exist."""
         return self._has_trimmed or bool(self._replaced)
 
     def remove_unlisted(self) -> None:
-        # Who opens the log without a checkpoint finds what is replaced by what replaced it.
+        # Replaced segments go first: without a checkpoint, only their successor shows that they
+        # are obsolete, and it may be trimmed itself.
         there = segment_names(self.files.listdir(self.folder))
         self.remove_others([name for name in there if name not in self._replaced])
         self._replaced.clear()

@@ -25,12 +25,12 @@ Digest: TypeAlias = Annotated[
 @dataclass(frozen=True, slots=True)
 class LogConfig:
     segment_bytes_max: int = 64 * 1024 * 1024
-    """A segment is sealed when the next batch would pass this; a larger batch gets one of its own.
+    """The size at which a segment is sealed, in bytes; a larger batch gets a segment of its own.
 
-    A log opened without a checkpoint's word walks its last segment.
+    A log opened without a checkpoint walks its last segment, so this bounds the time that takes.
     """
     index_interval_bytes: int = 4096
-    """One index entry per so many bytes of store; a read checks up to so many it does not want."""
+    """The bytes of store per offset index entry; a read checks up to this many extra bytes."""
 
     def __post_init__(self) -> None:
         check_segment_bytes_max(self.segment_bytes_max)
@@ -39,23 +39,23 @@ class LogConfig:
 
 
 def check_segment_bytes_max(segment_bytes_max: int) -> None:
-    """Raise ValueError for what the offset index cannot express."""
+    """Raise ValueError for a size that the offset index's 32-bit positions cannot express."""
     if not 1 <= segment_bytes_max <= POSITION_MAX:
         raise ValueError(f"segment_bytes_max: {segment_bytes_max} is not in 1 … {POSITION_MAX}")
 
 
 class Compacted(NamedTuple):
-    """What there is to know of a segment that compaction made.
+    """The generation and the digests of a segment that compaction made.
 
-    The batch behind it was chained to a batch that is gone: it carries `bridge`, not `digest`.
+    The batch after it is chained to a batch that is gone: it carries `bridge`, not `digest`.
     """
 
     base_offset: int
     generation: int
     digest: bytes
-    """Of the segment's last batch."""
+    """The digest of the segment's last batch."""
     bridge: bytes
-    """Of the last batch of what it was made of."""
+    """The digest of the last batch of the run that it was made of."""
 
 
 class _PackedState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
@@ -63,34 +63,34 @@ class _PackedState(msgspec.Struct, array_like=True, forbid_unknown_fields=True):
     end: Number
     segments: tuple[tuple[Number, _Size], ...]
     compacted: tuple[tuple[Number, Generation, _Hex, _Hex], ...] = ()
-    """Digests as text: a state can be kept as JSON."""
+    """The fields of each `Compacted`, digests in hex so that a state can be kept as JSON."""
 
 
 @dataclass(frozen=True, slots=True)
 class LogState:
-    """What a log holds: a checkpoint's word. The default is a log that was never written."""
+    """The known-durable state of a log, for a checkpoint. The default is an empty log."""
 
     log_start_offset: int = 0
     log_end_offset: int = 0
     segments: tuple[tuple[int, int], ...] = ()
-    """(base offset, bytes) of each, oldest first."""
+    """(base offset, bytes) of each segment, oldest first."""
     compacted: tuple[Compacted, ...] = ()
-    """More of those that compaction made."""
+    """Details of the segments that compaction made."""
 
     def names(self) -> list[SegmentName]:
-        """Return what the files of each segment are named by."""
+        """Return the name of each segment, oldest first."""
         generations = {each.base_offset: each.generation for each in self.compacted}
         return [SegmentName(base, generations.get(base, 0)) for base, _ in self.segments]
 
     def seams(self) -> dict[int, Compacted]:
-        """Return what is known of compacted segments, by the offset where each ends."""
+        """Return the details of compacted segments, by the offset where each ends."""
         ends = [base for base, _ in self.segments[1:]]
         known = {each.base_offset: each for each in self.compacted}
         bases = (base for base, _ in self.segments)
         return {end: known[base] for base, end in zip(bases, ends, strict=False) if base in known}
 
     def to_list(self) -> list[Any]:
-        """Return what msgpack and JSON can pack."""
+        """Return the state as nested lists, which msgpack and JSON can encode."""
         segments = [list(segment) for segment in self.segments]
         packed: list[Any] = [self.log_start_offset, self.log_end_offset, segments]
         if self.compacted:

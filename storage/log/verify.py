@@ -9,22 +9,22 @@ from .log import Log
 
 
 class VerifyCursor(NamedTuple):
-    """Where to go on verifying, and what is known of the batch before that."""
+    """The offset at which verification goes on, and what is known of the batch before it."""
 
     offset: int = 0
     last_offset: int | None = None
-    """Of the batch before; None if it is not to be blamed."""
+    """The base offset of the previous batch; None if a broken link is not to be blamed on it."""
     digest: bytes | None = None
-    """What the next batch has to carry; None if it is unknown."""
+    """The `chain` that the next batch has to carry; None if unknown."""
     swaps: int = 0
-    """`Log.swaps` of that time: compacted since then, there may be other batches."""
+    """`Log.swaps` when the cursor was made: after a compaction the batches may be others."""
 
 
 def verify(log: Log, at: VerifyCursor, bytes_max: int) -> tuple[VerifyCursor, int]:
-    """Check the next batches, one at least, up to `bytes_max`; return where to go on, and bytes.
+    """Check the next batches, up to `bytes_max` but at least one; return the cursor and bytes.
 
-    Raises DamagedBatch. Of two batches that are good and do not belong together the first is to
-    blame, if the cursor knows it: it can be compared with another copy before the second.
+    Raises DamagedBatch. If two good batches do not belong together, the first is blamed when the
+    cursor knows it, so that it is compared with another node's copy before the second.
     """
     at, batches = read_verified(log, at, bytes_max)
     return at, sum(batch.size for batch in batches)
@@ -33,7 +33,7 @@ def verify(log: Log, at: VerifyCursor, bytes_max: int) -> tuple[VerifyCursor, in
 def read_verified(
     log: Log, at: VerifyCursor, bytes_max: int, *, end: int | None = None
 ) -> tuple[VerifyCursor, list[Batch]]:
-    """Do the same for batches that begin before `end`, and return them."""
+    """Verify the next batches that begin before `end`; return the cursor and the batches."""
     if at.offset < log.first_offset:
         at = VerifyCursor(log.first_offset, swaps=log.swaps)
     if at.swaps != log.swaps:
@@ -52,6 +52,6 @@ def read_verified(
             raise log.distrust(blamed, reason)
         at = VerifyCursor(batch.next_offset, batch.base_offset, log.chain.behind(batch), log.swaps)
         if log.chain.is_seam(batch.next_offset):
-            # Whether the two belong together the seam says, which is no part of either.
+            # `behind` has checked this batch against the seam: a broken link is the next one's.
             at = at._replace(last_offset=None)
     return at, batches

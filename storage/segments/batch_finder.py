@@ -1,10 +1,9 @@
 """The batch finder finds batches in a segment's store by the hints of its offset index.
 
-A hint is an index entry. It is right if the batch at its position begins at its offset. If none
-does, either the hint is wrong or the store is damaged right there. A walk from the hint before
-decides: batches lie without a gap, so it comes to the hint's offset at the hint's position, or it
-shows that the hint is wrong. A wrong index is built anew and costs nothing but time; damage is for
-who has another copy.
+A hint is an index entry. It is right if the batch at its position begins at its offset. Otherwise
+either the hint is wrong or the store is damaged right there. A walk from the previous hint decides:
+batches lie without a gap, so it reaches the hint's offset at the hint's position, or shows that the
+hint is wrong. A wrong index is rebuilt, which costs only time; damage needs another copy.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ T = TypeVar("T")
 
 
 class BatchFinder:
-    """Finds batches in the store of one segment, and repairs its index."""
+    """A finder of batches in one segment's store, which also repairs the offset index."""
 
     def __init__(self, store: Store, index: OffsetIndex, base_offset: int, interval: int) -> None:
         self._store = store
@@ -35,21 +34,21 @@ class BatchFinder:
         self._interval_bytes = interval
 
     def from_offset(self, offset: int, step: Callable[[IndexEntry], T]) -> T:
-        """Take `step` from the nearest hint for `offset`; again if the hint was wrong.
+        """Run `step` from the nearest hint for `offset`, and again if that hint was wrong.
 
         Raises the DamagedBatch that the step raised, or one before it.
         """
         return self._guided(lambda: self._index.find(offset - self._base_offset), step)
 
     def from_position(self, position: int, step: Callable[[IndexEntry], T]) -> T:
-        """Do the same from the nearest hint for a position."""
+        """Run `step` from the nearest hint for `position`, like `from_offset`."""
         return self._guided(lambda: self._index.find_position(position), step)
 
     def locate(self, offset: int) -> tuple[int, bytes | None]:
-        """Return the position of the batch that begins at `offset`, whatever became of it, and the
-        digest of the one before it in this store, if there is one.
+        """Return the position of the batch at `offset`, damaged or not, and the previous digest.
 
-        Raises DamagedBatch if the way there is damaged, ValueError if no batch begins there.
+        The digest is None for the store's first batch. Raises DamagedBatch if an earlier batch on
+        the way is damaged, ValueError if no batch begins at `offset`.
         """
         if offset == self._base_offset:
             return 0, None
@@ -60,9 +59,7 @@ class BatchFinder:
         return walk.position, walk.last.digest()
 
     def stride(self, hint: IndexEntry) -> int:
-        """Return the bytes from `hint` to the next one, where whatever it leads to has ended; an
-        interval if there is none.
-        """
+        """Return the bytes from `hint` to the next hint; one interval if there is none."""
         behind = self._index.behind(hint)
         if (
             behind is None
@@ -90,7 +87,7 @@ class BatchFinder:
         return walk
 
     def damaged(self, error: CorruptBatch, offset: int) -> DamagedBatch:
-        """Return what it means that the batch due at `offset` is none."""
+        """Return the DamagedBatch for `error` in the batch that is due at `offset`."""
         return DamagedBatch(
             self._store.path,
             error.position,
@@ -105,7 +102,7 @@ class BatchFinder:
         if found == walk.entries:
             return
         if found and found == walk.entries[: len(found)]:
-            # Only behind: its newest page did not reach the disk before a crash.
+            # Merely short: its newest page did not reach the disk before a crash.
             self._fill_index(walk.entries)
         else:
             reason = "missing or empty" if not found else "not what the store holds"
@@ -117,17 +114,18 @@ class BatchFinder:
             try:
                 return step(hint)
             except DamagedBatch as damage:
+                # A fault beyond the hinted batch cannot be the hint's.
                 if hint == START or damage.position > hint.position or self._is_right(hint):
                     raise
             self._correct_index(hint)
 
     def _is_right(self, hint: IndexEntry) -> bool:
-        """Is a batch due where `hint` says? Raises DamagedBatch if the way there is damaged."""
+        """Tell whether a batch is due where `hint` says. Raises DamagedBatch for earlier damage."""
         walk = self._approach(hint, lambda walk: walk.position >= hint.position)
         return (walk.next_offset - self._base_offset, walk.position) == hint
 
     def _approach(self, goal: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
-        """Walk from the nearest hint before `goal` that holds."""
+        """Walk from the nearest right hint before `goal`."""
         entries = [
             entry
             for entry in self._index.entries()
@@ -145,7 +143,7 @@ class BatchFinder:
         try:
             self._replace_index(self.walk_all(), "an entry leads astray")
         except DamagedBatch:
-            # What lies behind the damage can be found by the other entries only.
+            # Keep the other entries: only they lead to the batches after the damage.
             self._fill_index([entry for entry in self._index.entries() if entry != wrong])
 
     def _replace_index(self, walk: Walk, reason: str) -> None:
@@ -157,6 +155,6 @@ class BatchFinder:
         try:
             self._index.replace(entries)
         except OSError as error:
-            # What has room is right: a short index makes reads slow, and nothing else.
+            # On a full disk the entries that fit are right: a short index only slows reads.
             if error.errno != errno.ENOSPC:
                 raise

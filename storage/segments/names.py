@@ -1,8 +1,8 @@
 """The names of a segment's files: its base offset in 20 digits, so that a listing is in order.
 
-A segment that compaction made of others has its *generation* in its name too, which is above those
-of all it was made of: `{base offset}-{generation}`. The pair never comes again while a log lives.
-What is still being made ends in `.new`, and is nobody's.
+A compacted segment also has its *generation* in its name, which is above those of all it was made
+of: `{base offset}-{generation}`. The pair is unique for the life of a log. A file that is still
+being written ends in `.new`, and belongs to no log.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _STEM: Final = re.compile(r"([0-9]{20})(?:-([1-9][0-9]{0,17}))?", re.ASCII)
 class SegmentName(NamedTuple):
     base_offset: int
     generation: int = 0
-    """How often compaction made a segment of what is here; 0: as it was appended."""
+    """The number of compactions that led to this segment; 0 for one that was appended to."""
 
 
 def stem(base_offset: int, generation: int = 0) -> str:
@@ -43,7 +43,7 @@ def time_index_path(folder: str, base_offset: int, generation: int = 0) -> str:
 
 
 def segment_paths(folder: str, name: SegmentName) -> list[str]:
-    """Return the paths of all that is of a segment, the store first; the others may be missing."""
+    """Return the paths of a segment's files, the store first; the others may be missing."""
     suffixes = (STORE_SUFFIX, INDEX_SUFFIX, TIME_INDEX_SUFFIX)
     return [f"{folder}/{stem(*name)}{suffix}" for suffix in suffixes]
 
@@ -55,7 +55,7 @@ def parse_stem(text: str) -> SegmentName | None:
 
 
 def generation_of(path: str) -> int:
-    """Return the generation in the path of a store or an index; 0 if it is none."""
+    """Return the generation in the path of a store or an index; 0 if it has none."""
     parsed = parse_stem(path.rpartition("/")[2].partition(".")[0])
     return parsed.generation if parsed is not None else 0
 
@@ -83,7 +83,7 @@ def remove_files(
 
 
 def remove_new(files: FileSystem, folder: str, names: Sequence[str]) -> None:
-    """Remove what a process that ended was about to make."""
+    """Remove the unfinished segments that an earlier process left."""
     for name in names:
         if name.endswith(NEW_SUFFIX):
             files.remove(f"{folder}/{name}")

@@ -2,18 +2,17 @@
 
 A memory-mapped file of little-endian u64 entries, ascending:
 
-    high 32 bits   base offset of a batch, less the segment's
+    high 32 bits   base offset of a batch, minus the segment's
     low 32 bits    the batch's position in the store
 
 One entry per `interval_bytes` of store, none for the batch at position 0: so no entry is zero, and
-zeros behind the last entry are room preallocated for more. The file appears with its first entry.
+zeros after the last entry are preallocated room. The file is created with its first entry.
 
 The index is derived. It is never synced before its segment is sealed, and an entry is a hint that
-the reader checks: the batch at its position must begin at its offset. What is wrong at open
-(`doubt`) or in use is built anew from the store.
+the reader checks: the batch at its position must begin at its offset. An index found wrong at open
+(`doubt`) or in use is rebuilt from the store.
 
-The room is written as zeros, never left a hole: filling a hole through the map on a full disk would
-kill the process (SIGBUS), while a write raises OSError.
+The room is written as zeros, never left a hole (see `_grow`).
 """
 
 from __future__ import annotations
@@ -22,6 +21,7 @@ import sys
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable
+from contextlib import closing
 from itertools import islice
 from operator import lt
 from typing import NamedTuple
@@ -34,7 +34,7 @@ _ENTRY_SIZE = 8
 _ROOM_BYTES_MIN = 4096
 _LOW = 2**32 - 1
 _FILE_BYTES_MAX = 64 * 1024 * 1024
-"""More than any index needs that is looked at without a map."""
+"""The size limit of an index file that is read without a map; no real one is as large."""
 
 RELATIVE_OFFSET_MAX = _LOW
 POSITION_MAX = _LOW
@@ -46,7 +46,7 @@ class IndexEntry(NamedTuple):
 
 
 START = IndexEntry(0, 0)
-"""What holds for every segment without an entry."""
+"""The implicit first entry of every index: the segment's first batch."""
 
 
 class OffsetIndex:
@@ -56,7 +56,7 @@ class OffsetIndex:
         """Begin an index that has no file yet."""
         self.path = path
         self.doubt: str | None = None
-        """Why the entries found at open were dropped."""
+        """The reason why the entries found at open were dropped, if they were."""
         self._files = files
         self._interval_bytes = interval_bytes
         self._file: File | None = None
@@ -99,7 +99,7 @@ class OffsetIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def behind(self, entry: IndexEntry) -> IndexEntry | None:
-        """Return the oldest entry behind `entry`, which may be START; None if that is the last."""
+        """Return the entry after `entry`, which may be START; None after the last."""
         number = bisect_right(self._entries, pack_entry(*entry), 0, self._count)
         return unpack_entry(self._entries[number]) if number < self._count else None
 
@@ -118,7 +118,7 @@ class OffsetIndex:
         self._count += 1
 
     def replace(self, entries: Iterable[IndexEntry]) -> None:
-        """Take these entries in the place of all."""
+        """Replace all entries."""
         self.clear()
         for entry in entries:
             self.add(*entry)
@@ -130,13 +130,13 @@ class OffsetIndex:
             self._file.truncate(0)
 
     def seal(self) -> None:
-        """Give back the room and make the file durable; nothing will be added."""
+        """Cut off the preallocated room and make the file durable; nothing will be added."""
         if self._file is not None:
             self._trim()
             self._file.sync()
 
     def close(self) -> None:
-        """Give back the room."""
+        """Cut off the preallocated room and close the file."""
         if self._file is None:
             return
         try:
@@ -169,6 +169,7 @@ class OffsetIndex:
             self._file = self._files.open(self.path, create=True)
         size = len(self._map)
         room = max(size, _ROOM_BYTES_MIN)
+        # Written zeros, not a hole: on a full disk this raises OSError, the map would SIGBUS.
         self._file.write_at(size, [bytes(room)])
         self._remap(size + room)
 
@@ -189,7 +190,7 @@ class OffsetIndex:
             self._entries = self._map.cast("Q")
 
     def _unmap(self) -> None:
-        """Let go of the memory: a touch beyond the end of a file that was cut is SIGBUS."""
+        """Release the map: a touch beyond the end of a file that was cut is SIGBUS."""
         self._entries.release()
         self._map.release()
         self._map = memoryview(b"")
@@ -197,7 +198,7 @@ class OffsetIndex:
 
 
 def count_entries(entries: list[int]) -> int:
-    """Return how many there are before the room for more."""
+    """Return the number of entries before the preallocated zeros."""
     return entries.index(0) if 0 in entries else len(entries)
 
 
@@ -206,7 +207,7 @@ def doubt_about(entries: list[int]) -> str | None:
     count = count_entries(entries)
     if any(entries[count:]):
         return "an entry behind the end"
-    # A segment may have half a million of them, and this is done whenever it is opened.
+    # No Python loop: a segment may have half a million entries, and this runs at every open.
     halves = memoryview(array("Q", entries[:count])).cast("B").cast("I").tolist()
     positions, offsets = halves[::2], halves[1::2]
     if not all(_ascends(each) for each in (offsets, positions)):
@@ -219,17 +220,12 @@ def _ascends(numbers: list[int]) -> bool:
 
 
 def read_entries(files: FileSystem, path: str) -> list[IndexEntry]:
-    """Return the entries of an index file, without a map. Raises ValueError if it makes no sense,
-    OSError.
-    """
-    file = files.open(path)
-    try:
+    """Return the entries of an index file, read without a map. Raises ValueError, OSError."""
+    with closing(files.open(path)) as file:
         size = file.size()
         if size % _ENTRY_SIZE or size > _FILE_BYTES_MAX:
             raise ValueError(f"an index is not of {size} bytes")
         entries = memoryview(file.read_at(0, size)).cast("Q").tolist()
-    finally:
-        file.close()
     doubt = doubt_about(entries)
     if doubt is not None:
         raise ValueError(doubt)

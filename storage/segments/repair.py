@@ -1,7 +1,7 @@
 """Repair of a store: checks that copies of damaged batches belong there, and finds what to write.
 
-Batches are found again byte for byte on other nodes. A copy is written in place: what it overwrites
-is unreadable, and a write that is torn leaves it so, which the checksum shows.
+Other nodes have the same batches, byte for byte. A copy is written in place: the bytes it
+overwrites are unreadable already, and a torn write leaves them so, which the checksum shows.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ from .store import Store
 
 @dataclass(frozen=True, slots=True)
 class DamagedRange:
-    """The place in a store from the first damaged batch on."""
+    """The part of a store from its first damaged batch on."""
 
     position: int
     end_offset: int
-    """Where the store's last batch ends."""
+    """The offset at which the store's last batch ends."""
     chain: bytes | None
-    """Digest of the batch before; None if there is none that can be read."""
+    """The digest of the batch before the damage; None if there is no readable one."""
     last_digest: bytes | None = None
-    """Digest of the store's last batch, where that is known: no batch behind would tell."""
+    """The digest of the store's last batch, if known: no later batch here confirms that one."""
 
     def check(self, batches: Sequence[Batch], store: Store) -> None:
-        """Raise BadCopy unless `batches` fit in here: without a gap, with the chain of digests from
-        what is before to what is behind, and ending where the store does if they are its last.
+        """Raise BadCopy unless `batches` fit here.
+
+        They must have no gap, be chained to the batches before and after them, and end where the
+        store does if they are its last.
         """
         chain, position, due_offset = self.chain, self.position, batches[0].base_offset
         for batch in batches:
@@ -55,7 +57,7 @@ class DamagedRange:
 def differing(
     batches: Sequence[Batch], position: int, store: Store
 ) -> Iterator[tuple[int, list[Buffer]]]:
-    """Yield (position, bytes) for what is not in the store as it is in `batches`."""
+    """Yield (position, buffers) for each stretch of `batches` that differs from the store."""
     start, buffers = position, list[Buffer]()
     for batch in batches:
         if store.read_at(position, batch.size) == batch.data:

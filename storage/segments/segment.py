@@ -1,9 +1,9 @@
-"""A segment: a store, and the offset index that finds things in it, from a base offset on.
+"""A segment: a store of batches from a base offset on, and the indexes that find them.
 
 - Batches lie without a gap: each begins at the offset where the one before it ended, the first one
   at the segment's base offset.
-- The index only ever holds hints. A read that a hint leads astray builds it anew and reads again.
-- What a segment returns was checked when it was read, however often it was before.
+- The offset index holds only hints. A read that a wrong one misleads rebuilds it and reads again.
+- Every read checks the batches that it returns, however often they were read before.
 - A batch is written again only where it was damaged, and with the bytes it had.
 """
 
@@ -24,7 +24,7 @@ from .walk import Walk
 
 
 class Segment:
-    """One segment, open."""
+    """An open segment."""
 
     def __init__(
         self,
@@ -43,7 +43,7 @@ class Segment:
         self.last_digest = CHAIN_START
         """The newest batch's digest."""
         self.damage: DamagedBatch | None = None
-        """Why the end could not be read; `last` is unknown then."""
+        """The damage that keeps the segment's end from being read; `last` is unknown then."""
         self._store = store
         self._index = index
         self._finder = BatchFinder(store, index, base_offset, interval)
@@ -72,8 +72,8 @@ class Segment:
     ) -> Segment:
         """Open a durable segment whose file has the right length and must end at `next_offset`.
 
-        Reads only what lies behind the newest index entry. If the end is not there, raises
-        DamagedBatch or says so in `damage`.
+        Reads only from the newest index entry on. If the end cannot be read, raises DamagedBatch,
+        or with `tolerates_damage` notes it in `damage`.
         """
         store = Store.open(files, store_path(folder, *name), is_durable=True)
         segment = cls._with_index(files, folder, name, interval, store)
@@ -128,11 +128,11 @@ class Segment:
 
     @property
     def size(self) -> int:
-        """Bytes of the store."""
+        """The size of the store, in bytes."""
         return self._store.size
 
     def append(self, batches: Sequence[Batch]) -> None:
-        """Write batches that follow each other and the segment's end; in one write."""
+        """Append consecutive batches at the segment's end, in one write."""
         position = self._store.size
         self._store.append([batch.data for batch in batches])
         for batch in batches:
@@ -176,7 +176,7 @@ class Segment:
         self._finder.from_position(position, check)
 
     def distrust(self, offset: int, reason: str) -> DamagedBatch:
-        """Return that the batch at `offset`, readable or not, is not the right one.
+        """Return the DamagedBatch for a batch at `offset`, readable or not, that is wrong.
 
         Raises DamagedBatch if there is damage before it.
         """
@@ -186,12 +186,11 @@ class Segment:
     def repair(
         self, batches: Sequence[Batch], chain: bytes | None, digest: bytes | None = None
     ) -> int:
-        """Write copies of batches over damaged ones, and return how many bytes were not the same.
+        """Write copies of batches over damaged ones; return the number of bytes written.
 
-        `chain` is what the first batch of this segment carries, `digest` that of its last batch;
-        None if that is unknown. `sync` makes it durable. Raises BadCopy, or DamagedBatch if
-        something before them must be repaired first or the disk refuses; nothing is worse then than
-        it was.
+        `chain` is what the segment's first batch carries, `digest` that of its last batch; None if
+        unknown. `sync` makes the repair durable. Raises BadCopy, or DamagedBatch if an earlier
+        batch must be repaired first or the disk refuses; the damage has not grown then.
         """
         try:
             position, before = self._finder.locate(batches[0].base_offset)
@@ -210,7 +209,7 @@ class Segment:
         return written
 
     def settle(self) -> None:
-        """After repairing: find the end, if it was unknown, and complete the index."""
+        """Find the end and complete the index after a repair, if damage had hidden the end."""
         if self.damage is None:
             return
         try:
@@ -270,7 +269,7 @@ class Segment:
         raise self._damaged(position, f"ends where offset {due_offset} is due", due_offset)
 
     def _find_end(self, next_offset: int) -> None:
-        """Walk from the newest index entry to the end, from the beginning if that leads astray."""
+        """Walk to the end from the newest index entry, or from the beginning if that is wrong."""
         if self._index.last() != START:
             walk = Walk(self.base_offset, self._index.last(), self._interval_bytes)
             try:

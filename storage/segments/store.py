@@ -1,8 +1,8 @@
 """The store of a segment: batches end to end in one file, nothing between or around them.
 
-It grows at its end, is cut only by recovery, and written over only where it is damaged. Whoever
-reads checks: a `Batch` that comes from here had a right checksum at that moment. Whether the
-batches belong here (base offsets without a gap) is the segment's business.
+A store grows at its end, is cut only by recovery, and overwritten only where it is damaged. Every
+read checks: a `Batch` from here had the right checksum at that moment. The segment checks that the
+batches belong here (base offsets without a gap).
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer, File, FileSystem, read_around_bad_blocks, write_again
 
 SYNC_BYTES = 4 * 1024 * 1024
-"""So much is synced while it is appended: what waits for `sync` is written in one go, and whoever
-syncs on that disk meanwhile, as a write-ahead log does, waits behind all of it."""
+"""The most unsynced bytes before an append syncs by itself.
+
+An fsync writes all of them in one go, and the write-ahead log's fsync on that disk waits for it.
+"""
 
 
 class Store:
-    """One file of batches. `size` is how far it counts; bytes behind that are not looked at."""
+    """One file of batches. Bytes beyond `size` are ignored."""
 
     def __init__(
         self, path: str, file: File, size: int, *, is_dirty: bool, is_known_durable: bool
@@ -30,9 +32,9 @@ class Store:
         self._is_dirty = is_dirty
         self._synced_size = size
         self._doubtful_size = 0 if is_known_durable else size
-        """So much from the beginning can be read, but perhaps an fsync of it failed."""
+        """The length of the prefix that can be read, but whose fsync may have failed."""
         self._is_known_durable = is_known_durable
-        """All of it was written for sure, so what cannot be read is damage, and no torn tail."""
+        """True if all bytes were written for sure: unreadable ones are damage, not a torn tail."""
 
     @classmethod
     def create(cls, files: FileSystem, path: str) -> Store:
@@ -40,10 +42,10 @@ class Store:
 
     @classmethod
     def open(cls, files: FileSystem, path: str, *, is_durable: bool) -> Store:
-        """Open a store as long as its file is.
+        """Open a store, taking its size from the file.
 
-        `is_durable` says that all of it was synced; if not, an earlier process may have left bytes
-        that only the page cache holds, perhaps for clean: the first `sync` writes them again.
+        `is_durable` says that all of it was synced. If not, an earlier process may have left bytes
+        only in the page cache, perhaps marked clean: the first `sync` writes them again.
         """
         file = files.open(path)
         return cls(path, file, file.size(), is_dirty=not is_durable, is_known_durable=is_durable)
@@ -56,12 +58,12 @@ class Store:
             self.sync()
 
     def overwrite(self, position: int, buffers: Sequence[Buffer]) -> None:
-        """Write in place of bytes that cannot be read. If it fails, they still cannot be."""
+        """Overwrite damaged bytes; if that fails, they are still damaged."""
         self._is_dirty = True
         self._file.write_at(position, buffers)
 
     def cut(self, size: int) -> None:
-        """Drop what lies at and behind the position `size`."""
+        """Truncate the store to `size` bytes."""
         self._is_dirty = True
         self._file.truncate(size)
         self.size = size
@@ -70,7 +72,8 @@ class Store:
     def read_at(self, position: int, length: int) -> bytes:
         """Return bytes as they are, unchecked; fewer than `length` where the store ends.
 
-        Blocks that the disk cannot read any more count as zeros: the checksum says what they hit.
+        In a known-durable store, blocks that the disk cannot read come as zeros, which the batches'
+        checksums then report.
         """
         length = max(0, min(length, self.size - position))
         if self._is_known_durable:
@@ -118,7 +121,7 @@ class Store:
 
 
 def parse_all(chunk: bytes) -> tuple[list[Batch], int, CorruptBatch | None]:
-    """Return the good batches at the front of `chunk`, where they end, and what is wrong there."""
+    """Return the good batches at the front of `chunk`, where they end, and the error there."""
     batches: list[Batch] = []
     position = 0
     while position < len(chunk):

@@ -1,23 +1,24 @@
 """The time index of a segment: where in the store to begin looking for a timestamp.
 
-An entry says: no batch before this one has a record as new as that. So the largest timestamp before
-each entry ascends even where clients' own timestamps do not, and a bisection finds the last entry
-behind which the first record at or after a time must lie.
+An entry holds the largest timestamp of all batches before its own. These ascend even where clients'
+timestamps do not, so a bisection finds the last entry after which the first record at or after a
+time must lie.
 
-Released builds, and segments that grow, take a batch's `max_timestamp` for the newest record in it,
-which may be older (`Batch.newest_timestamp`). Such an entry is true and leads to a place too early.
+Released builds, and growing segments, note a batch's `max_timestamp`, although its newest record
+may be older (`Batch.newest_timestamp`). Such an entry is still true, and leads to too early a
+place.
 
-Of a segment that grows, the entries are in memory; sealing writes them, little-endian:
+A growing segment has its entries in memory; sealing writes them, little-endian:
 
     u32 crc   CRC-32C of all that follows
     u32 count
-    16 bytes  digest of the segment's last batch: of another life of the segment it is another
+    16 bytes  digest of the segment's last batch, which ties the file to this segment's bytes
     i64       largest timestamp of the whole segment
     i64 …     largest timestamp before each entry, ascending
     u64 …     the entries, as the offset index has them: base offset and position of a batch
 
-The file is mapped and checked when it is opened. It is derived: without it, or with one that is not
-right, the segment is walked when somebody asks for a time.
+The file is mapped and checked when it is opened. It is derived: if it is missing or wrong, the
+first search by time walks the segment.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ import struct
 from array import array
 from bisect import bisect_left
 from collections.abc import Sequence
+from contextlib import closing
 from math import inf
 
 import crc32c
@@ -38,12 +40,12 @@ _HEAD = struct.Struct("<II16sq")
 
 
 class TimeIndex:
-    """Largest timestamps before the entries of one segment, in ms."""
+    """One segment's time index: the largest timestamp before each entry, in ms."""
 
     def __init__(self, interval_bytes: int) -> None:
         """Begin the index of an empty segment."""
         self.max_timestamp = NO_TIME
-        """Of the whole segment."""
+        """The largest timestamp of the whole segment."""
         self._interval_bytes = interval_bytes
         self._before: Sequence[int] = array("q")
         self._entries: Sequence[int] = array("Q")
@@ -51,17 +53,14 @@ class TimeIndex:
 
     @classmethod
     def open(cls, files: FileSystem, path: str, digest: bytes) -> TimeIndex | None:
-        """Map what `save` wrote; None if it is not there, not right, or of another segment."""
+        """Map the file that `save` wrote; None if it is missing, damaged or another segment's."""
         if not files.exists(path):
             return None
-        file = files.open(path)
-        try:
+        with closing(files.open(path)) as file:
             size = file.size()
             if size < _HEAD.size:
                 return None
             mapped = file.map(size)
-        finally:
-            file.close()
         crc, count, of_digest, newest = _HEAD.unpack_from(mapped)
         is_whole = size == _HEAD.size + 16 * count and crc == crc32c.crc32c(mapped[4:])
         if not is_whole or of_digest != digest:
@@ -80,7 +79,7 @@ class TimeIndex:
 
     @property
     def is_mapped(self) -> bool:
-        """It is of a file, and takes nothing more."""
+        """True if the index is mapped from a file, and so takes no more entries."""
         return len(self._map) > 0
 
     def add(self, relative_offset: int, position: int, max_timestamp: int) -> None:
@@ -99,12 +98,12 @@ class TimeIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def find_end(self, timestamp: int) -> float:
-        """Return the position before which there is such a record, if the entries are exact."""
+        """Return a position before which a record is at or after `timestamp`, for exact entries."""
         number = bisect_left(self._before, timestamp)
         return unpack_entry(self._entries[number]).position if number < len(self) else inf
 
     def save(self, files: FileSystem, path: str, digest: bytes) -> None:
-        """Write it beside the sealed segment, in the place of another. It is not synced."""
+        """Write the index to `path`, replacing any file there. It is not synced."""
         assert isinstance(self._before, array)
         assert isinstance(self._entries, array)
         rest = b"".join(
@@ -116,14 +115,11 @@ class TimeIndex:
         )
         if files.exists(path):
             files.remove(path)
-        file = files.open(path, create=True)
-        try:
+        with closing(files.open(path, create=True)) as file:
             file.write_at(0, [crc32c.crc32c(rest).to_bytes(4, "little"), rest])
-        finally:
-            file.close()
 
     def close(self) -> None:
-        """Let go of the map."""
+        """Release the map."""
         for view in (self._before, self._entries):
             if isinstance(view, memoryview):
                 view.release()

@@ -1,7 +1,7 @@
 """The time search finds the first record of a segment at or after a time.
 
-It asks the segment's time index, which is loaded, or built by a walk over the segment, when
-somebody first asks; and built again, exactly, when it led to records that are all older.
+It uses the segment's time index, which the first search loads, or builds by a walk over the
+segment. An index that leads only to older records is rebuilt with exact timestamps.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class _LedAstray(Exception):
 
 
 class TimeSearch:
-    """Of one segment, whether it grows or is sealed."""
+    """The search by time in one segment, growing or sealed."""
 
     def __init__(
         self,
@@ -40,15 +40,15 @@ class TimeSearch:
         self._index: TimeIndex | None = None
         self._grows = False
         self._has_older = False
-        """Batches were seen whose records are all older than `max_timestamp`."""
+        """True once a batch was seen whose records are all older than its `max_timestamp`."""
 
     def begin(self) -> None:
-        """The segment is empty: note everything that is added from now on."""
+        """Begin the index of an empty segment, and keep it up to date from now on."""
         self._index = TimeIndex(self._interval_bytes)
         self._grows = True
 
     def add(self, position: int, batch: Batch) -> None:
-        """Take note of a batch behind all others."""
+        """Take note of a batch that was appended."""
         self._grows = True
         if self._index is not None and self._index.is_mapped:
             self._index.close()
@@ -58,14 +58,15 @@ class TimeSearch:
             self._index.add(batch.base_offset - self._base_offset, position, newest)
 
     def seal(self, digest: bytes) -> None:
-        """Write the index, if it is known: nothing will be added."""
+        """Write the index, if it is in memory; nothing will be added."""
         self._grows = False
         if self._index is not None and not self._index.is_mapped:
             self._save(self._index, digest)
 
     def find(self, timestamp: int, digest: bytes) -> int | None:
-        """Return the base offset of the first batch with a record at or after `timestamp`, None if
-        there is none. Raises DamagedBatch.
+        """Return the base offset of the first batch with a record at or after `timestamp` (ms).
+
+        None if there is none. `digest` is that of the segment's last batch. Raises DamagedBatch.
         """
         try:
             return self._find(timestamp, self._load(digest))
@@ -115,7 +116,7 @@ class TimeSearch:
 
     def _save(self, index: TimeIndex, digest: bytes) -> None:
         if not len(index):
-            return  # to walk is as good
+            return  # the segment is so small that a walk is as fast
         try:
             index.save(self._files, self._path, digest)
         except OSError as error:

@@ -1,4 +1,4 @@
-"""A walk over a store, batch by batch, as recovery and the building of an index take it."""
+"""A walk over a store, batch by batch, for recovery and for building an index."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _CHUNK_BYTES = 1024 * 1024
 
 
 class Walk:
-    """Checks that batches follow each other without a gap and notes what an index should hold."""
+    """A walk that checks that batches follow without a gap, and collects index entries."""
 
     def __init__(self, base_offset: int, start: IndexEntry, interval_bytes: int) -> None:
         self.position = start.position
@@ -31,9 +31,7 @@ class Walk:
                 self._step(store, batch)
 
     def run_until(self, store: Store, is_reached: Callable[[Walk], bool], chunk_bytes: int) -> None:
-        """Go on until `is_reached`, or to the end, reading `chunk_bytes` at a time. Raises as `run`
-        does.
-        """
+        """Walk like `run`, but only until `is_reached`, reading `chunk_bytes` at a time."""
         if is_reached(self):
             return
         for batches in store.scan(self.position, chunk_bytes):

@@ -1,6 +1,4 @@
-"""The segment writer writes a whole new segment under a temporary name: one that compaction makes,
-or one that another node has sent.
-"""
+"""The writer of a whole new segment under a temporary name: a compacted or a fetched one."""
 
 from __future__ import annotations
 
@@ -11,22 +9,18 @@ from .offset_index import START, IndexEntry, OffsetIndex
 from .store import Store
 from .time_index import TimeIndex
 
-_SYNC_BYTES = 8 * 1024 * 1024
-"""Synced in pieces: at the end there is little to wait for."""
-
 
 class SegmentWriter:
-    """Writes batches that follow each other, and their indexes."""
+    """A writer of consecutive batches and their indexes."""
 
     def __init__(self, files: FileSystem, folder: str, name: SegmentName, interval: int) -> None:
-        """What an earlier attempt left is overwritten."""
+        """Create the temporary store, removing the files of an earlier attempt."""
         self._files = files
         self._base_offset = name.base_offset
         self._paths = [path + NEW_SUFFIX for path in segment_paths(folder, name)]
         self._interval_bytes = interval
         self._entries: list[IndexEntry] = []
         self._times = TimeIndex(interval)
-        self._unsynced_bytes = 0
         self._remove()
         self._store = Store.create(files, self._paths[0])
 
@@ -37,21 +31,16 @@ class SegmentWriter:
     def append(self, batches: list[Batch]) -> None:
         position = self._store.size
         for batch in batches:
+            relative_offset = batch.base_offset - self._base_offset
             before = self._entries[-1] if self._entries else START
             if position - before.position >= self._interval_bytes:
-                entry = IndexEntry(batch.base_offset - self._base_offset, position)
-                self._entries.append(entry)
-            relative_offset = batch.base_offset - self._base_offset
+                self._entries.append(IndexEntry(relative_offset, position))
             self._times.add(relative_offset, position, batch.max_timestamp)
             position += batch.size
-        self._unsynced_bytes += position - self._store.size
         self._store.append([batch.data for batch in batches])
-        if self._unsynced_bytes >= _SYNC_BYTES:
-            self._store.sync()
-            self._unsynced_bytes = 0
 
     def finish(self, digest: bytes) -> None:
-        """Make it durable, but for its name; `digest` is that of its last batch."""
+        """Make the contents durable, not yet the names; `digest` is that of the last batch."""
         self._store.sync()
         self._store.close()
         index = OffsetIndex(self._files, self._paths[1], self._interval_bytes)

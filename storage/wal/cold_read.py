@@ -1,10 +1,9 @@
-"""A cold read gets entries from the disk that are not in memory: for followers that lag, and when a
-node starts.
-"""
+"""A cold read gets entries that are not in memory: for a lagging follower, or at a start."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import dataclass
 
 from ..errors import Damaged
@@ -29,10 +28,10 @@ class ColdRead:
     bytes_max: int
     locations: Locations
     is_dropped: Callable[[int], bool]
-    """Tells whether a segment was given up: its file is gone, or another segment now."""
+    """A function that tells whether a segment was dropped: its file is gone, or reused."""
 
     def __call__(self) -> list[Entry]:
-        """Return at least one entry; fewer only if `drop_before` has given up their file meanwhile.
+        """Return at least one entry; none only if `drop_before` has dropped their file meanwhile.
 
         Raises Damaged, OSError.
         """
@@ -55,15 +54,13 @@ class ColdRead:
             file = self.files.open(path)
         except FileNotFoundError:
             raise Damaged(path, 0, "the segment is missing") from None
-        try:
+        with closing(file):
             return self._read_file(file, path, piece, entries, bytes_left)
-        finally:
-            file.close()
 
     def _read_file(
         self, file: File, path: str, piece: ExtentSlice, entries: list[Entry], bytes_left: int
     ) -> int:
-        """Add the entries of `piece` to `entries`; return what is left, ≤ 0 when it is enough."""
+        """Add the entries of `piece` to `entries`; return the bytes left, ≤ 0 when it is enough."""
         expected, position = piece.nearest
         reader = WalFrameReader(file, read_seed(file), position=position)
         while expected < piece.end:
@@ -84,7 +81,7 @@ class ColdRead:
     def _next(
         self, reader: WalFrameReader, path: str, expected: int
     ) -> tuple[list[Entry], list[Location]]:
-        """Return one entry, the rare way: its frame does not lie in the reader's window."""
+        """Return one entry by the slow path, for a frame outside of the reader's window."""
         while True:
             position = reader.position
             frame = reader.next()

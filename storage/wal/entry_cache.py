@@ -1,4 +1,4 @@
-"""The newest entries of the log in memory, dense by index, with their sizes summed up."""
+"""The write-ahead log's newest entries in memory, by Raft index, with running sums of sizes."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from .frame import Entry, frame_size
 
 
 class EntryCache:
-    """Entries `first` … `end - 1`. Sizes are those of frames, so that small entries count too."""
+    """A cache of entries `first` … `end - 1`, sized as frames so that empty ones count too."""
 
     def __init__(self, first: int) -> None:
         self.first = first
-        """Index of the oldest entry held; the next index to come if none is held."""
+        """The Raft index of the oldest entry held; of the next to come if none is held."""
         self._entries: list[Entry] = []
         self._ends = array("Q")
         self._start = 0

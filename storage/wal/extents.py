@@ -1,13 +1,12 @@
-"""Where the live entries are: stretches of consecutive entries in one segment file each.
+"""Extents locate the live entries: each is a stretch of consecutive entries in one file.
 
 Entries 1 … 100 in file 1, 101 … 199 in file 2, then there TRUNCATE 90, then 90 … 150 in file 3:
 
     Extent(first=1,  sequence=1)    holds 1 … 89, because the next one begins at 90
     Extent(first=90, sequence=3)    holds 90 … 150
 
-so what was truncated cannot be found any more, whichever file it is in. Appending stretches the
-last extent until a truncation or a new file begins another one: there are about as many extents as
-files.
+so a truncated entry cannot be found, whichever file it is in. Appending stretches the last extent
+until a truncation or a new file begins another: there are about as many extents as files.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ class Extent:
     sequence: int
     position: int
     end_position: int
-    """The last entry's frame ends here, or below if the extent was truncated."""
+    """The position where the last entry's frame ends; beyond that if the extent was truncated."""
 
     @property
     def key(self) -> tuple[int, int]:
@@ -36,7 +35,7 @@ class Extent:
 
 @dataclass(frozen=True, slots=True)
 class ExtentSlice:
-    """Entries [start, end) of one extent and the nearest known place to look for them from."""
+    """Entries [start, end) of one extent, and the nearest known location to read them from."""
 
     extent: tuple[int, int]
     start: int
@@ -61,7 +60,7 @@ class Extents:
 
     @property
     def first(self) -> int:
-        """The oldest entry there is; `end` if there is none."""
+        """The Raft index of the oldest entry; `end` if there is none."""
         return self._extents[0].first if self._extents else self.end
 
     def all(self) -> tuple[tuple[int, int, int, int], ...]:
@@ -97,7 +96,7 @@ class Extents:
         return self._extents[max(place, 0)].sequence
 
     def forget_before(self, sequence: int) -> None:
-        """Forget what lies in files older than `sequence`."""
+        """Forget the extents in files older than `sequence`."""
         count = 0
         while count < len(self._extents) and self._extents[count].sequence < sequence:
             count += 1
@@ -108,7 +107,7 @@ class Extents:
     def pieces(
         self, start: int, end: int, bytes_max: int, locations: Locations
     ) -> list[ExtentSlice]:
-        """Plan a read of entries [start, end), of about `bytes_max` and never of nothing."""
+        """Plan a read of entries [start, end): about `bytes_max`, and at least one entry."""
         pieces: list[ExtentSlice] = []
         planned = 0
         for extent, extent_end in self._between(start, end):
@@ -147,7 +146,7 @@ class Extents:
 
 
 def _position_of(extent: Extent, extent_end: int, index: int, locations: Locations) -> int:
-    """Return about where entry `index` begins: in proportion between the known places around it."""
+    """Estimate the position of entry `index`, by interpolation between known locations."""
     if index >= extent_end:
         return extent.end_position
     before, behind = locations.around(extent.key, index)

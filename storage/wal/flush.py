@@ -1,4 +1,4 @@
-"""One write to the write-ahead log and its fdatasync: what goes from the loop to another thread."""
+"""One write to the write-ahead log and its fdatasync, handed from the loop to a worker thread."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class _Written(NamedTuple):
 
 @dataclass(slots=True)
 class Flush:
-    """What `begin_flush` took out of the buffer."""
+    """The changes that `begin_flush` took out of the buffer, ready to be written."""
 
     lsn: int
     last_index: int
@@ -28,7 +28,7 @@ class Flush:
     _changes: list[Change]
     _header: SegmentHeader | None
     write_s: float = 0.0
-    """How long the write and its fdatasync took; a new segment is not counted in."""
+    """The seconds that the write and its fdatasync took, without beginning a new segment."""
     _header_end: int = 0
     _written: list[_Written] = field(default_factory=list)
     _done: bool = False

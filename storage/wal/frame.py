@@ -35,11 +35,10 @@ from ..numbers import Number
 
 FRAME_HEADER_SIZE = 40
 PAYLOAD_BYTES_MAX = 64 * 1024 * 1024
-"""More than a frame may carry is taken for garbage before memory is given to it."""
-
+"""The size limit of a payload; a frame that claims more is garbage, and nothing is allocated."""
 
 LOCATION_BYTES = 32 * 1024
-"""Positions of entries are remembered at least this far apart."""
+"""The least distance in bytes between two remembered positions of entries."""
 
 _WINDOW_BYTES = 256 * 1024
 _COPY_BYTES_MAX = 4096
@@ -81,7 +80,7 @@ class WalFrame:
 
 
 class Location(NamedTuple):
-    """Where in a file the frame of the entry with index `entry` begins."""
+    """The position in a file of the frame of the entry with Raft index `entry`."""
 
     entry: int
     position: int
@@ -93,7 +92,7 @@ def frame_size(payload_bytes: int) -> int:
 
 
 class WalFrameEncoder:
-    """Collects the frames of one write to the file whose seed is `seed`, `position` bytes in."""
+    """An encoder for the frames of one write at `position` of the file whose seed is `seed`."""
 
     def __init__(self, seed: int, *, position: int, known_durable: int) -> None:
         self.position = position
@@ -112,7 +111,7 @@ class WalFrameEncoder:
     def add_entries(self, entries: Sequence[Entry]) -> list[Location]:
         """Add ENTRY frames; return where the first one begins and then one per LOCATION_BYTES.
 
-        Does what `add` does, without a call per entry.
+        Inlines `add`, to save a call per entry.
         """
         seed, known_durable, position = self._seed, self._known_durable, self.position
         append = self._parts.append
@@ -149,14 +148,14 @@ def read_seed(file: File) -> int:
 
 
 class WalFrameReader:
-    """Reads the frames of one file one behind the other, a window of the file in memory."""
+    """A reader of one file's frames in order, with a window of the file in memory."""
 
     def __init__(
         self, file: File, seed: int, *, position: int, window_bytes: int = _WINDOW_BYTES
     ) -> None:
         self.position = position
         self.known_durable = position
-        """So much of the file was durable, by the word of the newest frame read."""
+        """The known-durable length of the file, as the newest frame read states it."""
         self._file = file
         self._seed = seed
         self._window_bytes = window_bytes
@@ -164,7 +163,7 @@ class WalFrameReader:
         self._window_position = position
 
     def next(self) -> WalFrame | None:
-        """Return the frame at `position` and move behind it; None if there is no sound one."""
+        """Return the frame at `position` and move past it; None if there is no sound one."""
         start = self._place(FRAME_HEADER_SIZE)
         if start is None:
             return None
@@ -187,8 +186,8 @@ class WalFrameReader:
     def next_entries(self, index: int) -> tuple[list[Entry], list[Location]]:
         """Return the entries `index`, `index + 1` … of one term that begin at `position`.
 
-        With them come some of their locations, as from `WalFrameEncoder.add_entries`. Moves behind
-        them; stops at the window's end or at any other frame, then it is for `next` to judge that.
+        Also returns some of their locations, as `WalFrameEncoder.add_entries` does. Moves past
+        them; stops at the window's end or at any other frame, which is then for `next` to judge.
         """
         entries: list[Entry] = []
         locations: list[Location] = []
@@ -220,10 +219,11 @@ class WalFrameReader:
         return entries, locations
 
     def _place(self, length: int) -> int | None:
-        """Return where `position` is in the window, `length` bytes behind it; None at the end."""
+        """Load `length` bytes at `position` into the window; return their start, or None."""
         start = self.position - self._window_position
         if start + length <= len(self._window):
             return start
+        # Checked before the read, so that a damaged length allocates nothing.
         if length > self._window_bytes and length > self._file.size() - self.position:
             return None
         self._window = self._file.read_at(self.position, max(length, self._window_bytes))
@@ -232,9 +232,9 @@ class WalFrameReader:
 
 
 def find_durable_mark(file: File, seed: int, position: int, size: int) -> int | None:
-    """Return the position of a frame behind `position` that calls the byte at `position` durable.
+    """Return the position of a later frame that calls the byte at `position` durable, if any.
 
-    Such a frame makes a bad one at `position` rot; without it, a write was torn there.
+    With such a frame a bad one at `position` is damage; without, it is a torn write.
     """
     wanted = _SEED.pack(seed)
     window_position = position

@@ -1,7 +1,7 @@
 """The image of the write-ahead log is what its segment files say, up to a position in the newest.
 
 The Wal keeps one for what it has flushed, recovery builds one frame by frame, and the header of
-each new segment carries one: so the newest header and the frames behind it tell all about the log.
+each new segment carries one: so the newest header and the frames after it describe the whole log.
 """
 
 from __future__ import annotations
@@ -48,11 +48,11 @@ class Image:
 
     def __init__(self, header: SegmentHeader, locations: Locations) -> None:
         self.oldest = header.sequence
-        """Sequence number of the oldest segment file."""
+        """The sequence number of the oldest segment file."""
         self.sequence = header.sequence
-        """Sequence number of the newest segment file, the one written to."""
+        """The sequence number of the newest segment file, the one written to."""
         self.position = 0
-        """Length of that file."""
+        """The position where the frames of the newest file end."""
         self.base_index = header.base_index
         self.term = header.term
         self.vote = header.vote
@@ -92,7 +92,7 @@ class Image:
     def append(self, end: int, term: int, end_position: int, locations: Sequence[Location]) -> None:
         """Add entries up to `end` (exclusive), of one term, written up to `end_position`.
 
-        `locations` are some of theirs; the first is that of the first entry.
+        `locations` are those of some of these entries, beginning with the first.
         """
         first = locations[0]
         self.runs.append(first.entry, term)
@@ -116,7 +116,7 @@ class Image:
         self.position = end_position
 
     def forget_before(self, sequence: int) -> None:
-        """Take notice that the files older than `sequence` are gone, or as good as gone."""
+        """Take note that the files older than `sequence` are gone, or about to go."""
         self.oldest = sequence
         self.extents.forget_before(sequence)
         if self.base_index < self.extents.first - 1:

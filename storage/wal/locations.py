@@ -1,4 +1,4 @@
-"""Sparse positions of entries in segment files; of too many, the least recently used go first."""
+"""A bounded cache of sparse positions of entries in segment files, least recently used out."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from collections.abc import Iterable
 from .frame import LOCATION_BYTES, Location
 
 LOCATIONS_MAX = 128 * 1024
-"""Of 16 bytes each: 2 MiB, which is 4 GiB of log looked up to within LOCATION_BYTES."""
+"""The most locations kept: 2 MiB at 16 bytes each, enough for 4 GiB of log."""
 
 
 class Locations:
-    """Maps an extent, named by (sequence, position) of its begin, to positions inside it.
+    """Known positions inside each extent, by the (sequence, position) where it begins.
 
-    What it does not know costs a longer walk through the file, after which it does. Any thread.
+    A miss costs a longer walk through the file, which fills the cache. Safe on any thread.
     """
 
     def __init__(self, count_max: int = LOCATIONS_MAX) -> None:
@@ -30,7 +30,7 @@ class Locations:
         return self._count
 
     def add(self, extent: tuple[int, int], locations: Iterable[Location]) -> None:
-        """Remember those of `locations` that are LOCATION_BYTES away from all that is known."""
+        """Remember the `locations` that are at least LOCATION_BYTES from all known ones."""
         with self._lock:
             indexes, positions = self._known.setdefault(extent, (array("Q"), array("Q")))
             self._known.move_to_end(extent)
@@ -50,7 +50,7 @@ class Locations:
     def around(
         self, extent: tuple[int, int], index: int
     ) -> tuple[Location | None, Location | None]:
-        """Return the last location at or before entry `index` and the first one behind it."""
+        """Return the last location at or before entry `index` and the first one after it."""
         with self._lock:
             known = self._known.get(extent)
             if known is None:

@@ -2,13 +2,14 @@
 
 - The newest segment may end in a torn write: what a crash left of the last flush. That is cut off.
   Damage raises `Damaged`, and nothing is cut. `replay.py` tells one from the other.
-- Reading begins in the newest segment before which the log ended at or below the entry that a
-  checkpoint covers; older files are not touched before somebody reads their entries.
+- Reading begins in the newest segment whose predecessors hold only entries that the checkpoint
+  covers; older files are not touched until their entries are read.
 """
 
 from __future__ import annotations
 
 import logging
+from contextlib import closing
 from itertools import pairwise
 
 from ..filesystem import FileSystem, write_again
@@ -40,7 +41,7 @@ class Recovery:
         self._cache_bytes_max = cache_bytes_max
 
     def run(self, after: int) -> tuple[Image, WalWriter] | None:
-        """Return what the files say and the newest one, open for writing; None if there is no file.
+        """Return the image of the files and a writer for the newest; None if there is no file.
 
         Fills the cache with the newest entries. On return all that was found is durable.
         """
@@ -56,7 +57,8 @@ class Recovery:
         writer = self._read_newest(segments[-1], image)
         image.forget_before(sequences[0])
         if image.base_index <= after:
-            # What an interrupted `drop_before` left; else it may be all there is to repair with.
+            # Files below a gap are left by an interrupted `drop_before`. But if entries after the
+            # checkpoint are missing, they may be all there is to repair with.
             give_up(self._files, self._folder, leftovers)
         self._cache.evict(self._cache_bytes_max, self._cache.end)
         return image, writer
@@ -70,11 +72,8 @@ class Recovery:
         return segments[::-1]
 
     def _read_sealed(self, segment: WalSegment, behind: WalSegment, image: Image) -> None:
-        file = self._files.open(segment.path)
-        try:
+        with closing(self._files.open(segment.path)) as file:
             self._take(Replay(file, segment, image, behind))
-        finally:
-            file.close()
         behind.check_follows(image)
 
     def _read_newest(self, segment: WalSegment, image: Image) -> WalWriter:
@@ -86,6 +85,7 @@ class Recovery:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
                 _logger.info("cut the end of the write-ahead log", extra=facts)
+            # No frame calls these bytes durable, and the last process may have died of their fsync.
             write_again(file, replay.known_durable, position)
             file.sync()
             self._files.sync_folder(self._folder)
@@ -96,7 +96,7 @@ class Recovery:
         return WalWriter(self._files, self._folder, file, sequence, segment.seed, position)
 
     def _take(self, replay: Replay) -> int:
-        """Keep the entries in memory; return how many bytes behind them are torn."""
+        """Put a segment's entries into the cache; return how many bytes after them are torn."""
         for taken in replay.frames():
             if isinstance(taken, list):
                 self._remember(taken)

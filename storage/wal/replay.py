@@ -1,18 +1,19 @@
-"""Replay of one segment file: its frames in order, and a judgement on the bytes behind them.
+"""Replay of one segment file: its frames in order, and a verdict on the bytes after them.
 
 Recovery and inspection both read a segment through this module, so what one of them calls torn or
 damaged the other does, too.
 
-- *Damaged* are bytes that were durable and are bad now: whatever is wrong in a sealed segment, for
-  the header behind it says how long it was; in the newest one, a bad frame that a later frame calls
-  durable, and a sound frame that cannot follow the one before it.
-- *Torn* is all else behind the last frame of the newest segment: what a crash left of the last
-  write, zeros that were written ahead, and what the file held when it was an earlier segment.
+- *Damaged* bytes were durable and are bad. That is any fault in a sealed segment, since the next
+  header says how long it was; and in the newest segment a bad frame that a later frame calls
+  durable, or a sound frame that cannot follow its predecessor.
+- *Torn* bytes are all others after the last frame of the newest segment: the remains of the last
+  write, zeros that were written ahead, and the contents of a reused file.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass
 
 from ..errors import Damaged
@@ -48,11 +49,8 @@ class WalSegment:
 def open_segment(files: FileSystem, folder: str, sequence: int) -> WalSegment:
     """Read the header of a segment file. Raises Damaged, OSError."""
     path = segment_path(folder, sequence)
-    file = files.open(path)
-    try:
+    with closing(files.open(path)) as file:
         header, seed, header_end = read_header(file, path)
-    finally:
-        file.close()
     if header.sequence != sequence:
         raise Damaged(path, 0, f"this is segment {header.sequence} by its header")
     return WalSegment(path, header, seed, header_end)
@@ -64,7 +62,7 @@ class Replay:
     def __init__(
         self, file: File, segment: WalSegment, image: Image, behind: WalSegment | None
     ) -> None:
-        """`behind` is the next segment, if there is one: it says where the frames end."""
+        """Begin a replay; `behind` is the next segment, whose header says where frames end."""
         self._file = file
         self._segment = segment
         self._image = image
@@ -77,11 +75,11 @@ class Replay:
 
     @property
     def known_durable(self) -> int:
-        """So much of the file is durable, by the word of the newest frame."""
+        """The known-durable length of the file, as the newest frame states it."""
         return self._reader.known_durable
 
     def frames(self) -> Iterator[list[Entry] | WalFrame]:
-        """Yield what the image has taken in: consecutive entries as a list, other frames singly."""
+        """Apply frames to the image and yield them: runs of entries as lists, others singly."""
         image, reader = self._image, self._reader
         while reader.position < self._end:
             entries, locations = reader.next_entries(image.last_index + 1)
@@ -116,9 +114,9 @@ class Replay:
         return True
 
     def torn_bytes(self) -> int:
-        """Return how many bytes behind the last frame are torn; 0 in a sealed segment.
+        """Return how many bytes after the last frame are torn; 0 in a sealed segment.
 
-        For after `frames`. Raises Damaged if they, or some of them, were durable.
+        Call it after `frames`. Raises Damaged if any of them were durable.
         """
         path, position = self._segment.path, self._image.position
         if self._stray is not None:

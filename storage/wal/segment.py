@@ -4,10 +4,9 @@ It begins with a header: a SEGMENT frame, whose payload is a msgpack array of th
 `SegmentHeader`. The header is durable before the file has its name: it is written to `….wal.new`,
 which is fsynced and renamed. So a header that does not read back is damage, never a torn write.
 
-A file that the log has given up may stay as `….wal.spare`, to be written over as a later segment:
-that needs no new blocks, no new pages, and leaves the file's size alone. So behind the frames of a
-segment may lie those of an earlier one; their seed tells them apart. For the same reason a small
-write that makes a file longer takes zeros along, into which the next ones go.
+A dropped file may stay as `….wal.spare`, to be overwritten as a later segment: that needs no new
+blocks or pages, and leaves the file's size alone. So the frames of an earlier segment may follow
+those of the current one; their seed tells them apart.
 """
 
 from __future__ import annotations
@@ -29,33 +28,33 @@ _SUFFIX = ".wal"
 _NEW_SUFFIX = ".wal.new"
 _SPARE_SUFFIX = ".wal.spare"
 SPARES_MAX = 2
-"""A checkpoint gives up about as many segments as were filled since the last one: one, or two."""
+"""The most spare files: a checkpoint drops about as many segments as were filled, one or two."""
 _ROOM_BYTES = 256 * 1024
-"""A file's size is a multiple of it as long as small writes go into it."""
+"""The step in which small writes grow a file, by writing zeros ahead."""
 _ZEROS = bytes(_ROOM_BYTES)
 _DIGITS = 20
 _SEED_MAX = 2**32 - 1
 
 
 class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
-    """What was true of the whole log when the segment was begun."""
+    """The state of the whole log when the segment was begun."""
 
     version: int
     sequence: Number
     previous_bytes: Number
-    """Where the frames of the file before this one end: all was durable. 0 for the first."""
+    """The position where the previous file's frames end, all durable; 0 in the first segment."""
     base_index: Number
-    """The log begins behind this index."""
+    """The Raft index just before the log's first entry."""
     last_index: Number
     term: Number
     vote: str | None
     runs: tuple[tuple[Number, Number], ...]
-    """(first index, term), the first one at or below `base_index`."""
+    """(first index, term) of each run of one term, the first at or below `base_index`."""
     extents: tuple[tuple[Number, Number, Number, Number], ...]
-    """(first index, sequence, position, end position)."""
+    """(first index, sequence, position, end position) of each extent."""
 
     def is_sound(self) -> bool:
-        """Do runs and extents cover the entries, in order, and in files before this one?"""
+        """Tell whether runs and extents cover the entries, in order, and in earlier files."""
         firsts = [first for first, *_ in self.extents]
         return (
             _ascend([first for first, _ in self.runs])
@@ -73,7 +72,7 @@ def _ascend(numbers: list[int]) -> bool:
 
 
 def first_header(after: int, after_term: int) -> SegmentHeader:
-    """Return the header of a new log that begins behind entry `after`."""
+    """Return the header of a new log whose first entry will be `after + 1`."""
     return SegmentHeader(
         version=SEGMENT_VERSION,
         sequence=1,
@@ -109,9 +108,9 @@ def remove_unfinished(files: FileSystem, folder: str) -> None:
 def give_up(
     files: FileSystem, folder: str, sequences: Sequence[int], spares_max: int = SPARES_MAX
 ) -> None:
-    """Take segments out of the log, in order: recovery takes what is behind a gap for the log.
+    """Drop segments, oldest first: after a crash, recovery takes the files above a gap for the log.
 
-    Up to `spares_max` of all that were given up stay, to be written over.
+    Up to `spares_max` dropped files stay, to be overwritten.
     """
     if not sequences:
         return
@@ -135,7 +134,7 @@ def _take_spare(files: FileSystem, folder: str, path: str) -> bool:
     if not spares:
         return False
     files.rename(f"{folder}/{spares[0]}", path)
-    # A power loss must not bring its first name back, once it is written over.
+    # A power loss must not bring its old name back over new contents.
     files.sync_folder(folder)
     return True
 
@@ -145,7 +144,7 @@ def _spares(files: FileSystem, folder: str) -> list[str]:
 
 
 def _seed_behind(seed: int) -> int:
-    """Return a seed that no earlier use of a file had, whose last one was `seed` (0: it is new)."""
+    """Return a seed that no earlier use of a file had; `seed` is its last one, 0 for a new file."""
     return seed % _SEED_MAX + 1 if seed else secrets.randbelow(_SEED_MAX) + 1
 
 
@@ -178,9 +177,9 @@ class WalWriter:
     ) -> None:
         self.sequence = sequence
         self.position = position
-        """Where the frames end; all of them durable between two calls of `write`."""
+        """The position where the frames end; all are durable between two calls of `write`."""
         self.failure: BaseException | None = None
-        """Why a write failed, if one did: nothing more may be written then."""
+        """The error of a failed write, after which nothing more may be written."""
         self._files = files
         self._folder = folder
         self._file = file
@@ -224,6 +223,8 @@ class WalWriter:
         """Append what was encoded and make it durable."""
         buffers, end = encoder.buffers(), encoder.position
         if end > self._size:
+            # Zeros ahead of a small write spare the next fdatasyncs an update of the file's size
+            # and blocks. A large write gains nothing by them.
             room = -end % _ROOM_BYTES if end - self.position < _ROOM_BYTES else 0
             buffers = [*buffers, _ZEROS[:room]]
             self._size = end + room
@@ -232,7 +233,7 @@ class WalWriter:
         self.position = end
 
     def close(self) -> None:
-        """Close the file, which then ends where its frames do; twice is allowed."""
+        """Cut the file to its frames and close it. Closing twice is allowed."""
         if self._is_closed:
             return
         self._is_closed = True

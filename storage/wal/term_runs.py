@@ -7,9 +7,9 @@ from collections.abc import Iterable
 
 
 class TermRuns:
-    """Knows the term at every index from a first one on; never empty.
+    """The term at every Raft index from a first one on; never empty.
 
-    The caller guards the upper end: an index behind the last entry gets the last entry's term.
+    The caller guards the upper end: an index past the last entry gets the last entry's term.
     """
 
     def __init__(self, runs: Iterable[tuple[int, int]]) -> None:

@@ -1,7 +1,7 @@
 """The write-ahead log: the Raft journal on disk, in segments that are only appended to.
 
-One thread, the loop, calls all methods; none but `open` and `close` touches the disk. What blocks
-is handed out as callables (`Flush.run`, `load`, `drop_before`) for another thread to run.
+One thread, the event loop, calls all methods; only `open` and `close` touch the disk. Blocking work
+is handed out as callables (`Flush.run`, `load`, `drop_before`) for a worker thread to run.
 
     append, truncate, set_hard_state       change the log in memory; wait in a buffer; `lsn`
     begin_flush → flush.run() → end_flush  one write and one fdatasync for all of that;
@@ -38,7 +38,7 @@ MiB = 1024 * 1024
 
 
 class Wal:
-    """See the module. The attributes are for reading only."""
+    """A write-ahead log; `open` makes one. Its attributes are read-only."""
 
     def __init__(
         self,
@@ -52,20 +52,19 @@ class Wal:
         segment_bytes_max: int,
         cache_bytes_max: int,
     ) -> None:
-        """Used by `open`."""
         self.last_index = image.last_index
         self.term = image.term
         """The current term, which may be above `last_term`."""
         self.vote = image.vote
-        """Who got this node's vote in `term`; None if nobody."""
+        """The node that got this node's vote in `term`; None if none did."""
         self.lsn = 0
-        """Counts the changes; only grows while the Wal is open."""
+        """The log sequence number: it counts the changes made since `open`."""
         self.durable_lsn = 0
-        """The changes up to this one are durable."""
+        """The `lsn` up to which changes are durable."""
         self.durable_index = image.last_index
         """The newest entry that a finished flush wrote and that was not truncated since."""
         self.pending_bytes = 0
-        """Size of what waits for a flush or is in one."""
+        """The bytes that wait for a flush or are in one."""
         self._files = files
         self._folder = folder
         self._image = image
@@ -83,7 +82,7 @@ class Wal:
         self._appending_term = -1
         self._in_flight: Flush | None = None
         self._untouched_index = self.last_index
-        """No entry up to this one was truncated since the flush in flight began."""
+        """The Raft index up to which nothing was truncated since the flush in flight began."""
 
     @classmethod
     def open(
@@ -99,12 +98,11 @@ class Wal:
         """Open or create the log in `folder`, whose entries up to `after` a checkpoint covers.
 
         Cuts off a torn end. A log that ends below `after`, or has another term there than
-        `after_term`, is older than the checkpoint or strayed from it: it is emptied, to go on
-        behind `after`. On return everything found is durable. Blocks: reads the segments from the
-        one on that may hold entry `after + 1`.
+        `after_term`, is older than the checkpoint or has diverged from it: it is emptied, and goes
+        on after `after`. On return everything found is durable. Blocks: reads the segments that may
+        hold entry `after + 1` and later ones.
 
-        Raises Damaged if bytes are bad that were durable, or if entries behind `after` are missing;
-        OSError.
+        Raises Damaged if durable bytes are bad, or if entries after `after` are missing; OSError.
         """
         files.make_folder(folder)
         files.sync_folder(posixpath.dirname(folder) or ".")
@@ -142,7 +140,7 @@ class Wal:
             self._reset(after, after_term)
 
     def _reset(self, index: int, term: int) -> None:
-        """Drop all entries and go on behind entry `index` of `term`, which a checkpoint covers."""
+        """Drop all entries and go on after entry `index` of `term`, which a checkpoint covers."""
         self._cache.reset(index + 1)
         self._runs = TermRuns([(index, term)])
         self._base_index = self.last_index = self.durable_index = index
@@ -154,7 +152,7 @@ class Wal:
 
     @property
     def first_index(self) -> int:
-        """The oldest entry that can be read; `last_index + 1` if there is none."""
+        """The Raft index of the oldest readable entry; `last_index + 1` if there is none."""
         return self._base_index + 1
 
     @property
@@ -170,8 +168,6 @@ class Wal:
         if not self._base_index <= index <= self.last_index:
             raise ValueError(f"{index} is outside of [{self._base_index}, {self.last_index}]")
         return self._runs.term_at(index)
-
-    # Changes
 
     def append(self, index: int, term: int, payload: bytes) -> None:
         """Add entry `index`, which must be `last_index + 1`, of at most PAYLOAD_BYTES_MAX bytes."""
@@ -203,6 +199,7 @@ class Wal:
         self._cache.truncate(from_index)
         self._runs.truncate(from_index)
         self.last_index = from_index - 1
+        # At once, also for the flush in flight: entries written again count with their own flush.
         self.durable_index = min(self.durable_index, self.last_index)
         self._untouched_index = min(self._untouched_index, self.last_index)
         self._change(Truncate(from_index))
@@ -215,10 +212,10 @@ class Wal:
         self._change(HardState(term, vote), len(encode_vote(vote)))
 
     def vouch(self) -> None:
-        """Have the next flush say that what is durable is durable, with nothing new to write.
+        """Have the next flush write a frame that marks all earlier ones as known durable.
 
         Recovery takes a bad frame at the log's end for a torn write unless a later frame calls it
-        durable. A log that rests for a while should end with such a frame.
+        durable. A log that is idle for a while should end with such a frame.
         """
         self.set_hard_state(self.term, self.vote)
 
@@ -227,9 +224,9 @@ class Wal:
         self._rolls = True
 
     def forget_through(self, index: int) -> None:
-        """Let nobody read the entries up to `index` any more, though their files stay for now.
+        """Make the entries up to `index` unreadable, though their files stay for now.
 
-        For damaged entries that a durable checkpoint covers.
+        This is for damaged entries that a durable checkpoint covers.
         """
         if index > self.last_index:
             raise ValueError(f"{index} is behind the log's last entry {self.last_index}")
@@ -244,11 +241,9 @@ class Wal:
         self.pending_bytes += frame_size(payload_bytes)
         self.lsn += 1
 
-    # Flushing
-
     @property
     def has_changes(self) -> bool:
-        """Does something wait for the next flush?"""
+        """True if changes wait for the next flush."""
         return bool(self._changes)
 
     def begin_flush(self) -> Flush | None:
@@ -272,7 +267,7 @@ class Wal:
         return flush
 
     def end_flush(self, flush: Flush) -> None:
-        """Take notice that `flush.run` has returned. Raises Poisoned if it raised."""
+        """Take note that `flush.run` has returned. Raises Poisoned if it raised."""
         self._check_writer()
         assert flush is self._in_flight
         flush.show(self._image)
@@ -286,13 +281,11 @@ class Wal:
         if self._writer.failure is not None:
             raise Poisoned(self._folder, self._writer.failure) from self._writer.failure
 
-    # Reading
-
     def read(self, start: int, bytes_max: int, end: int | None = None) -> list[Entry] | None:
         """Return entries from `start` to before `end`, of at most `bytes_max` as frames.
 
-        At least one, [] only at the log's end; None if `start` is not in memory: `load` it. Raises
-        ValueError below `first_index`.
+        Returns at least one entry, [] only at the log's end, and None if `start` is not in memory:
+        `load` it then. Raises ValueError below `first_index`.
         """
         end = self._check_range(start, end)
         if start >= end:
@@ -302,11 +295,12 @@ class Wal:
         return self._cache.read(start, bytes_max, end)
 
     def load(self, start: int, bytes_max: int, end: int | None = None) -> Callable[[], list[Entry]]:
-        """Plan what `read` does from the disk; the callable blocks and runs on any thread.
+        """Plan a `read` that may need the disk; the callable blocks and runs on any thread.
 
-        It returns entries as they are now: who has truncated meanwhile must not use them. It may
-        return fewer than asked for, and none if `drop_before` removed them before it ran. Raises
-        ValueError at once below `first_index`; the callable raises Damaged or OSError.
+        The callable returns the entries as they are now: a caller that truncates meanwhile must not
+        use them. It may return fewer than asked for, and none if `drop_before` removed them before
+        it ran. Raises ValueError at once below `first_index`; the callable raises Damaged or
+        OSError.
         """
         entries = self.read(start, bytes_max, end)
         if entries is not None:
@@ -318,7 +312,7 @@ class Wal:
         )
 
     def bytes_between(self, low: int, high: int) -> int:
-        """Return the size of the frames of entries in (low, high], bounded by what there is.
+        """Return the size of the frames of entries in (low, high], as far as the log has them.
 
         Exact in memory; on disk an estimate between known positions.
         """
@@ -343,12 +337,12 @@ class Wal:
         return sequence < self._image.oldest
 
     def drop_before(self, index: int, *, reuses: bool = True) -> Callable[[], None]:
-        """Give up the whole segments with no entry ≥ `index`, but never the newest one.
+        """Drop the whole segments with no entry ≥ `index`, but never the newest one.
 
-        Unless it `reuses` files, nothing of what was given up stays on the disk.
+        With `reuses` some files stay as spares; without, none of the dropped bytes stay on disk.
 
-        `first_index` moves at once; the callable gives up the files, blocks and runs on any thread.
-        A checkpoint that covers the entries must be durable.
+        `first_index` moves at once; the callable drops the files, blocks and runs on any thread. A
+        checkpoint that covers the entries must be durable.
         """
         if index > self.last_index + 1:
             raise ValueError(f"{index} is behind the log's end {self.last_index + 1}")
@@ -365,5 +359,5 @@ class Wal:
         return partial(give_up, self._files, self._folder, range(oldest, keep), spares_max)
 
     def close(self) -> None:
-        """Close the files; what waits for a flush is lost."""
+        """Close the files; changes that wait for a flush are lost."""
         self._writer.close()
