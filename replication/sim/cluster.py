@@ -1,4 +1,4 @@
-"""A simulated cluster: what clients and faults act on."""
+"""A simulated cluster, on which clients and faults act."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .world.world import World
 
 
 class Cluster(World):
-    """A world with machines in it, and checks that look at whatever they do."""
+    """A world with nodes in it, and the checks that watch them."""
 
     def __init__(self, seed: int, mode: Mode, lines_max: int | None, scratch: str) -> None:
         super().__init__(seed, mode, lines_max, scratch)
@@ -26,19 +26,17 @@ class Cluster(World):
             self.network.add(node)
 
     def begin_again(self, checks: Checks | None = None) -> None:
-        """Forget all that was to happen, and what was promised; or go on with what `checks` know.
-        No process runs.
-        """
+        """Drop all scheduled steps, and go on with `checks` or new ones. No process may run."""
         self.scheduler.clear()
         self.checks = checks or Checks(self, self.nodes)
         self.is_healing = False
 
     def copied_checks(self) -> Checks:
-        """What was promised so far, to go on with when the nodes' data is as it is now."""
+        """Return a copy of the checks, to go on with after a restore of the present data."""
         return deepcopy(self.checks, {id(each): each for each in (self, self.nodes)})
 
     def leader(self) -> SimNode | None:
-        """The node that leads in the latest term, as far as nodes believe in themselves."""
+        """Return the node that believes it leads in the highest term, if any."""
         leaders = [node for node in self.nodes.values() if node.is_leader]
         return max(leaders, key=_term, default=None)
 

@@ -1,4 +1,4 @@
-"""What nodes log as errors: where no disk rots, it is a bug that was found."""
+"""Errors that nodes log count as violations, unless an injected fault explains them."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from .modes import DAMAGE
 
 PACKAGE = "cute_logger"
 MAY_COMPLAIN = ("cute_logger.replication.snapshots.catchup",)
-"""What was fetched before a power loss may be torn after it."""
+"""Loggers that may always log errors: a snapshot fetched before a power loss may be torn."""
 MAY_COMPLAIN_OF_ROT = (
     "cute_logger.replication.repair.scrub",
     "cute_logger.replication.engine.log_writer",
@@ -22,7 +22,7 @@ MAY_COMPLAIN_OF_ROT = (
 
 
 class Complaints(logging.Handler):
-    """Where no disk rots, a node that finds damage, and may repair it, has found a bug."""
+    """A log handler for unexplained errors: damage without rot is a bug, even if repaired."""
 
     def __init__(self, world: Cluster) -> None:
         super().__init__(logging.ERROR)
@@ -38,7 +38,7 @@ class Complaints(logging.Handler):
 
 @contextmanager
 def heard(world: Cluster) -> Iterator[None]:
-    """Whoever wants to see what the nodes log has the trace instead; but no complaint is missed."""
+    """Route the nodes' logged errors to `Complaints`, and silence the rest: there is a trace."""
     logger, handler = logging.getLogger(PACKAGE), Complaints(world)
     level, propagate = logger.level, logger.propagate
     logger.addHandler(handler)

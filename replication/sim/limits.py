@@ -1,4 +1,4 @@
-"""Bounds of a simulated node: what happens once a day elsewhere happens every second here."""
+"""The limits of a simulated node: what happens once a day elsewhere happens every second here."""
 
 from __future__ import annotations
 
@@ -22,4 +22,4 @@ LIMITS = Limits(
     compaction_bytes_per_s=1 << 20,
     compaction_keys_max=5,
 )
-"""So small that segments roll, caches overflow and checkpoints happen every second or so."""
+"""Limits so small that segments roll, caches overflow and checkpoints happen every second."""

@@ -1,4 +1,4 @@
-"""How hostile a simulated world is."""
+"""The modes of a simulation: which faults happen, how often, and under which load."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ OLD_BYTES = {
     "old_sector": 4,
 }
 DAMAGE = FOLDER_ROT.keys() | OLD_BYTES.keys()
-"""After these a node may find its folder damaged."""
+"""The faults after which a node may find its folder damaged."""
 OTHER = {"transfer": 2, "wall_jump": 1}
 
 
@@ -31,18 +31,18 @@ OTHER = {"transfer": 2, "wall_jump": 1}
 class Mode:
     name: str
     faults: Mapping[str, int] = field(default_factory=dict)
-    """What goes wrong, by weight (see `faults/faults.py`)."""
+    """The weight of each kind of fault (see `faults/faults.py`)."""
     fault_every_s: float = 1.0
     nodes: int = 3
     initial_members: int | None = None
-    """So many of them begin the cluster, all if None; the others wait to be added."""
+    """The number of nodes that bootstrap the cluster, all if None; the others wait to be added."""
     delay_s: float = 0.001
-    """Mean of the varying part of a one-way delay, on top of `delay_s_min`."""
+    """The mean of the varying part of a one-way delay, on top of `delay_s_min`."""
     delay_s_min: float = 0.0003
     fsync_s: float = 0.001
-    """Mean of the varying part of an fsync."""
+    """The mean of the varying part of an fsync."""
     clock_drift: float = 0.0
-    """Machines' clocks run up to this much too fast or too slow."""
+    """The largest share by which a machine's clock runs fast or slow."""
     appenders: int = 4
     think_s: float = 0.2
     readers: int = 3
@@ -51,23 +51,23 @@ class Mode:
     workers: int = 3
     duration_s: float = 30.0
     durability_share: float = 0.05
-    """So many acknowledgements are checked against the bytes on all disks; it takes a while."""
+    """The share of acknowledgements checked against the bytes on all disks, which is slow."""
     scrub_bytes_per_s: int = 0
-    """Nodes look for damage in their segments at this pace, every two seconds."""
+    """The pace at which nodes scrub their segments for damage, every two seconds."""
     has_indexes: bool = True
-    """Somebody defines indexes and searches."""
+    """True if a client defines secondary indexes and searches."""
     has_operator: bool = True
-    """Somebody changes limits, and makes a stream again under its name."""
+    """True if clients change limits, and create a stream again under its name."""
     is_made_again: bool = False
-    """In the end the same machines begin another cluster."""
+    """True if in the end the same machines bootstrap another cluster."""
     is_restored: bool = False
-    """In the end a copy is taken, and soon all that there is besides is lost."""
+    """True if in the end a copy is taken, all machines are lost, and the copy is restored."""
     timing: Timing = field(default_factory=Timing)
     varies: bool = True
-    """Every seed plays some of the faults only, more or less often, under more or less load."""
+    """True if each seed plays only some of the faults, at its own rate and load."""
 
     def drawn(self, rng: Random) -> Mode:
-        """What one seed plays.
+        """Return the variation of this mode that one seed plays.
 
         Runs that differ find more than runs that all do a little of everything, and most bugs need
         neither a high load nor a long time ("Swarm Testing", Groce et al., ISSTA 2012).

@@ -1,4 +1,4 @@
-"""Makes the rest of the process deterministic for as long as a simulation runs."""
+"""Patches that make the rest of the process deterministic while a simulation runs."""
 
 from __future__ import annotations
 
@@ -32,12 +32,12 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
     (snapshot_source, "IDLE_S", 4.0),
 ]
-"""Bounds of the product, so small here that a few records reach them."""
+"""Constants of the product, made so small that a few records reach them."""
 
 
 @contextmanager
 def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
-    """Put time and chance into the simulation's hands."""
+    """Replace the clocks and sources of randomness by the simulation's own."""
     folders = Random(f"folders {seed}")
     replaced: list[tuple[Any, str, Any]] = [
         (clock, "now", monotonic),
@@ -63,11 +63,11 @@ def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
 
 
 def _nothing(*_: object) -> None:
-    """There is one thread, and the memory is the simulator's."""
+    """Do nothing, in place of sleeping or of giving memory back to the system."""
 
 
 def _stable_hash(node: Peer) -> int:
-    """pysyncobj iterates over sets of nodes: their order must not hang on Python's hash seed."""
+    """Hash a node without Python's hash seed: pysyncobj iterates over sets of nodes."""
     return _stable_hash_of(node._id)
 
 

@@ -1,4 +1,4 @@
-"""Plays one seed."""
+"""The runner plays one seed: clients and faults, then healing and the final checks."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from copy import deepcopy
 from dataclasses import dataclass
 from random import Random
 from tempfile import TemporaryDirectory
-from typing import TypeAlias
+from typing import Protocol
 
 from ...storage.batches.batch import Batch
 from ...storage.errors import StorageError
@@ -37,15 +37,15 @@ from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
 
 CONVERGENCE_S = 30.0
-"""After all faults have ended, all nodes must agree within this time …"""
+"""The seconds within which all nodes must agree after the faults have ended."""
 MESSAGES_TO_CONVERGE = 1000
-"""… and the time that so many messages take: a snapshot is fetched in very small pieces here."""
+"""Message delays granted on top of that: a snapshot is fetched in very small pieces here."""
 LONGER_S = 30
-"""So much longer a short run goes on at most, until something was acknowledged and read."""
+"""The most seconds that a run is extended until something was acknowledged and read."""
 AGAIN_S = 8.0
-"""So long a cluster lives that was made again."""
+"""The seconds that a restored or newly bootstrapped cluster runs."""
 SINCE_COPY_S = 3.0
-"""So long it goes on after a copy was taken, until that is all that is left."""
+"""The seconds that a cluster runs on after a copy was taken, until all machines are lost."""
 KEYED_APPENDERS = 2
 
 
@@ -61,13 +61,13 @@ class Result:
     steps: int
     acked: int
     entries: int
-    """Raft entries applied."""
+    """The number of Raft entries applied."""
     terms: int
     reads: int
     lives: int
-    """Processes started."""
+    """The number of processes started."""
     checked_durable: int
-    """Acknowledgements that were checked against the bytes on all disks."""
+    """The number of acknowledgements that were checked against the bytes on all disks."""
 
 
 def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT) -> Result:
@@ -83,20 +83,9 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
     return simulation.result()
 
 
-Client: TypeAlias = (
-    Appender
-    | StreamOwner
-    | Reader
-    | Consumer
-    | Claimer
-    | IndexUser
-    | KeyedAppender
-    | AgingAppender
-    | Operator
-    | Remaker
-    | Worker
-    | Transactor
-)
+class Client(Protocol):
+    def begin(self) -> None:
+        """Schedule the client's first step; each step schedules the next."""
 
 
 class Simulation:
@@ -119,8 +108,7 @@ class Simulation:
         world.trace.add("faults end")
         world.is_healing = True
         self._faults.heal()
-        if self._converge():
-            self._check_end()
+        if self._converge_and_check():
             self._lose_all_power()
         self._check_substance()
         if world.mode.is_restored and not world.checks.violations:
@@ -129,7 +117,7 @@ class Simulation:
             self._make_again()
 
     def close(self) -> None:
-        """Give up what is on the real disk."""
+        """Close the secondary indexes, which are on the real disk."""
         for node in self._nodes():
             if node.process is not None:
                 node.process.close()
@@ -162,19 +150,17 @@ class Simulation:
         for client in clients:
             self._world.scheduler.after(self._world.rng.uniform(0.5, 1.5), client.begin)
 
-    # ---- the end
-
     def _lose_all_power(self) -> None:
-        """At last all machines lose power at once: what was acknowledged is there after it."""
+        """Cut the power of all machines at once, and check that nothing acknowledged is lost."""
         for node in self._world.nodes.values():
             node.kill(power=True)
             node.start_after(0.1)
-        if self._converge():
-            self._check_end()
+        self._converge_and_check()
 
     def _make_again(self) -> None:
-        """The same machines begin another cluster under their old names, with empty data folders.
-        Their indexes, on another disk, are still those of the former one.
+        """Bootstrap another cluster on the same machines, with empty data folders.
+
+        Their secondary indexes, on another disk, are still those of the former cluster.
         """
         world = self._world
         world.trace.add("the cluster is made again")
@@ -185,19 +171,19 @@ class Simulation:
         self._history = History()
         self._go_on([*self._clients()], AGAIN_S)
         world.is_healing = True
-        if self._converge():
-            self._check_end()
+        self._converge_and_check()
 
     def _go_on(self, clients: list[Client], seconds: float) -> None:
-        """Start all nodes, with clients that may have been there before."""
+        """Start all nodes and the clients, which may have run before, and run for `seconds`."""
         for node in self._world.nodes.values():
             node.start_after(0.1)
         self._begin(clients)
         self._world.scheduler.run_until(self._world.scheduler.now + seconds)
 
     def _restore(self, clients: list[Client]) -> None:
-        """A copy of one node is taken, and work goes on. Then all machines are lost, a new cluster
-        is made of the copy, and the clients go on with whatever they remember.
+        """Copy one node's disk, work on, lose all machines, and restore a cluster from the copy.
+
+        The clients go on with whatever they remember.
         """
         world, (source, *_) = self._world, self._members()
         assert source.process is not None
@@ -222,16 +208,17 @@ class Simulation:
         world.begin_again(checks)
         self._go_on(clients, AGAIN_S)
         world.is_healing = True
-        if self._converge():
-            self._check_end()
+        self._converge_and_check()
 
-    def _converge(self) -> bool:
+    def _converge_and_check(self) -> bool:
+        """Run until the nodes agree and make the final checks; return False if they never do."""
         world, scheduler = self._world, self._world.scheduler
         delay_s = world.mode.delay_s_min + world.mode.delay_s
         end = scheduler.now + CONVERGENCE_S + MESSAGES_TO_CONVERGE * delay_s
         while not scheduler.is_over:
             scheduler.run_until(scheduler.now + 0.25)
             if not scheduler.is_over and self._has_converged():
+                self._check_end()
                 return True
             if scheduler.now >= end:
                 text = "; ".join([*map(_describe, self._nodes()), *self._faults.rot.describe()])
@@ -242,7 +229,7 @@ class Simulation:
         return list(self._world.nodes.values())
 
     def _members(self) -> list[SimNode]:
-        """The nodes that the leader counts among the cluster's; the leader comes first."""
+        """Return the members as the leader lists them, the leader first."""
         leader = self._world.leader()
         if leader is None:
             return []
@@ -250,8 +237,10 @@ class Simulation:
         return [leader, *(self._world.nodes[node] for node in sorted(others))]
 
     def _has_converged(self) -> bool:
-        """One node leads, and all members have applied and written all that is in any log; those
-        that are to vote may; and all that they know is in use.
+        """Tell whether the cluster is at rest.
+
+        One node leads, all members have applied and written every entry, no promotion to voter is
+        pending, the newest feature level is in use, and all rot is repaired.
         """
         members = self._members()
         processes = [node.process for node in members if node.process is not None]
@@ -285,7 +274,7 @@ class Simulation:
         )
 
     def _has_substance(self) -> bool:
-        """A run in which nothing happened proves nothing."""
+        """Tell whether anything was acknowledged and read: an idle run proves nothing."""
         has_read = self._world.checks.reads or not self._world.mode.readers
         return bool(self._history.acked() and has_read)
 
@@ -301,7 +290,7 @@ class Simulation:
             self._world.checks.keyed.check_end(node.id, stream, batches.get(name, []))
 
     def _state(self, node: SimNode, batches: dict[str, list[Batch]]) -> object:
-        """All of a node's replicated state that can be compared, with the bytes of its files."""
+        """Return a node's replicated state in comparable form, with the bytes of its streams."""
         process = node.process
         assert process is not None
         machine = process.recovered.machine
@@ -327,7 +316,7 @@ class Simulation:
         return streams, groups.meta(), [table.dump() for table in tables]
 
     def _batches(self, node: SimNode) -> dict[str, list[Batch]]:
-        """All batches of all streams, from their files."""
+        """Read and check all batches of all streams from a node's files."""
         assert node.process is not None
         recovered = node.process.recovered
         found: dict[str, list[Batch]] = {}
@@ -381,7 +370,7 @@ def _describe(node: SimNode) -> str:
 
 @contextmanager
 def _no_collection() -> Iterator[None]:
-    """A seed is short: its rubbish is collected once, at its end."""
+    """Collect garbage only once, at the end: a seed is short."""
     was_enabled = gc.isenabled()
     gc.disable()
     try:

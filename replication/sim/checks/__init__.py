@@ -1,1 +1,1 @@
-"""What a simulated history must show: the promises, checked."""
+"""The checks of a simulated run against the product's guarantees."""

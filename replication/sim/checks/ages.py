@@ -1,7 +1,7 @@
-"""What must hold of time, whatever one node's wall clock says.
+"""Checks of timestamps and of retention by age, whatever one node's wall clock says.
 
 - No append is stamped further ahead of the right time than `CLOCK_OFFSET_MAX_MS`.
-- A record is not removed by age before it has that age; then it is, although nobody appends.
+- A record is not removed by age before it has that age; after that it is, even without appends.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from ...types import Receipt
 from ..world.world import World
 
 AGED_STREAM = "o"
-"""Only retention by age removes anything here."""
+"""The stream from which only retention by age removes records."""
 RETENTION_S = 2.0
 CLOCK_OFFSET_MAX_MS = 10_000
 AGE_SHARE = 0.95
-"""Machines' clocks run up to two per cent too fast, one after the other …"""
+"""The share of the retention that must have passed: clocks run up to two per cent fast."""
 AGE_SLACK_S = 0.2
-"""… and the log tells the time now and then."""
+"""The tolerance beyond that, in seconds: the log records the time only now and then."""
 
 
 class Ages:
@@ -28,34 +28,34 @@ class Ages:
         self._world = world
         self._violate = violate
         self._offered_at: dict[bytes, float] = {}
-        """When each batch of the aged stream was sent for the first time, by its digest."""
+        """The time when each batch of the aged stream was first sent, by its digest."""
         self._kept: list[tuple[int, float]] = []
-        """Its batches that were not removed: where each ends, and when it was sent."""
+        """(end offset, time sent) of each batch that is still in the aged stream."""
 
     def offered(self, digest: bytes) -> None:
         self._offered_at.setdefault(digest, self._world.scheduler.now)
 
     def stamped(self, leader: str, wall_ms: int) -> None:
-        """A leader is about to stamp a command. That may be applied much later."""
+        """Check a leader's timestamp when it is made: its command may be applied much later."""
         ahead_ms = wall_ms - self._world.wall_ms()
         is_sure = self._world.scheduler.now >= self._world.clocks_unsure_until
         if is_sure and ahead_ms > CLOCK_OFFSET_MAX_MS:
             self._violate("a stamp is ahead", f"{ahead_ms} ms, by {leader}")
 
     def appended(self, command: AppendBatch, receipt: Receipt) -> None:
-        """A batch was applied, by the first node to do so."""
+        """Note a batch, when the first node applies it."""
         if command.stream == AGED_STREAM:
             sent_at = self._offered_at[command.digest]
             self._kept.append((receipt.last_offset + 1, sent_at))
 
     @staticmethod
     def are_over(machine: StateMachine) -> bool:
-        """Has everything gone that is to go by age, with its files?"""
+        """Tell whether retention has removed all segments of the aged stream."""
         stream = machine.streams.get(AGED_STREAM)
         return stream is None or not len(stream.segments)
 
     def trimmed(self, command: TrimStream, log_start_offset: int) -> None:
-        """A trim was applied."""
+        """Check that a trim has removed no record before its age."""
         if command.name != AGED_STREAM:
             return
         now = self._world.scheduler.now

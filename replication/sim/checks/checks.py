@@ -1,17 +1,17 @@
-"""What must never happen, looked at all the time.
+"""The invariants of a cluster, checked after every step of a simulation.
 
 - In a term there is at most one leader, and it has every entry that was committed in earlier terms.
-- At one index every node applies the same entry with the same results, also after a restart.
+- At one Raft index every node applies the same entry with the same results, also after a restart.
 - When an append is acknowledged, its entry would survive a power loss of all nodes on a majority.
-- A linearizable read shows all that was acknowledged before it began, a read with a token what the
-  token is of; nothing that a node has shown goes away again.
-- Groups, leases and transactions go by their rules in the log's order (`group_model.py`).
-- Time goes by the majority's clocks, and nothing goes before its age (`ages.py`).
+- A linearizable read shows all that was acknowledged before it began, a read with a token the
+  append that gave the token; nothing that a node has shown goes away again.
+- Groups, leases and transactions follow their rules in log order (`group_model.py`).
+- Time follows the majority's clocks, and no record is removed before its age (`ages.py`).
 - Every node knows when it has caught up with what was committed before it started.
-- No node meets what its build does not know.
-- A node only dies of what was done to its disk, and then it says nothing more.
+- No node meets a feature level or a command that its build does not know.
+- A node dies only of a fault injected into its disk, and then sends nothing more.
 
-What can only be judged at the end is in `history.py`.
+`history.py` has the checks that are possible only at the end of a run.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ from .group_model import GroupModel
 from .keyed_records import KeyedRecords
 
 TAGS_AT_FIRST = 15
-"""The commands that the first feature level has."""
+"""The highest command tag of the first feature level."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,10 +57,10 @@ class Violation:
 
 @dataclass(slots=True)
 class Seen:
-    """What one process has shown so far."""
+    """The progress that one process has shown so far."""
 
     acked_before: int
-    """Newest index acknowledged to anybody before it started."""
+    """The newest Raft index acknowledged to any client before the process started."""
     term: int = 0
     applied_index: int = 0
     synced: bool = False
@@ -71,11 +71,11 @@ class Checks:
     def __init__(self, world: World, nodes: Mapping[str, SimNode]) -> None:
         self.violations: list[Violation] = []
         self.acked_index = 0
-        """Newest index of an acknowledged append."""
+        """The newest Raft index of an acknowledged append."""
         self.acked_ends: dict[str, int] = {}
-        """Offset behind the newest acknowledged record, by stream."""
+        """The offset after the newest acknowledged record, by stream."""
         self.created: set[str] = set()
-        """Streams that clients were told exist, and that nobody deletes."""
+        """The streams whose creation was acknowledged, and that nobody deletes."""
         self.checked_durable = 0
         self.reads = 0
         self.leaders: dict[int, str] = {}
@@ -84,11 +84,11 @@ class Checks:
         self._world = world
         self._nodes = nodes
         self._applied: list[tuple[int, bytes]] = []
-        """(term, digest of entry, level and results) of every index applied anywhere, from 1."""
+        """(term, digest of entry, level and results) of each Raft index applied, from 1."""
         self._committed_by: list[int] = []
-        """The term in which each of them was committed at the latest."""
+        """The term by which each of these entries was committed, at the latest."""
         self._bodies: dict[tuple[int, int], tuple[bytes, Buffer]] = {}
-        """The body of each batch as it came, and unpacked, by stream id and first offset."""
+        """The body of each batch as sent and decompressed, by stream id and first offset."""
         self.keyed = KeyedRecords(self.violate)
         self._seen: dict[str, Seen] = {}
         self._configs: dict[int, Config] = {}
@@ -100,30 +100,27 @@ class Checks:
 
     @property
     def applied_max(self) -> int:
-        """The newest index applied anywhere."""
+        """The newest Raft index applied on any node."""
         return len(self._applied)
 
     def go_on_after(self, lost: Checks) -> None:
-        """A new cluster was made of the data that these checks know, and one entry. The `lost`
-        ones know what clients were given since.
+        """Continue after a restore, which adds one entry to the data that these checks know.
+
+        `lost` are the checks of the lost cluster: they know what clients were given since the copy.
         """
         self._applied.append((0, b""))  # it is in the first checkpoint, and in no log
         self._committed_by.append(0)
         self.groups.go_on_after(lost.groups)
 
-    # ---- nodes
-
     def stamped(self, leader: str, wall_ms: int) -> None:
         self.ages.stamped(leader, wall_ms)
 
     def started(self, node_id: str) -> None:
-        """A process has started. It may know less than the one before it, but nothing that
-        contradicts it.
-        """
+        """Note a new process: it may know less than its predecessor, but nothing contrary."""
         self._seen[node_id] = Seen(self.acked_index)
 
     def look(self, node_id: str, core: RaftCore) -> None:
-        """Called after everything a node does."""
+        """Check a node's term, role and applied index, after each of its steps."""
         seen, term = self._seen[node_id], core.term()
         if term < seen.term:
             self.violate("term goes back", f"{node_id} from {seen.term} to {term}")
@@ -153,8 +150,6 @@ class Checks:
                 text = f"{node_id} leads in term {term} without entry {index} of term {known}"
                 self.violate("incomplete leader", text)
 
-    # ---- entries
-
     def applied(
         self,
         node_id: str,
@@ -164,7 +159,7 @@ class Checks:
         results: list[Any],
         machine: StateMachine,
     ) -> None:
-        """An entry was applied; the first node to do so says what it is."""
+        """Check an applied entry against the first node's, or record it if this is the first."""
         if machine.feature_level > self._nodes[node_id].level:
             text = f"{node_id} applies {index} at level {machine.feature_level}"
             self.violate("an older build is left behind", text)
@@ -186,7 +181,7 @@ class Checks:
             self._note(index, command, results, machine)
 
     def settled(self, node_id: str, index: int, config: Config) -> None:
-        """A list of members was committed: all nodes have the same one."""
+        """Check that a committed list of members is the same on all nodes."""
         if self._configs.setdefault(index, config) != config:
             self.violate("members differ", f"{node_id} has another list at {index}")
 
@@ -221,7 +216,7 @@ class Checks:
                 yield first_offset, plain
 
     def check_batches(self, where: str, stream_id: int, batches: list[Batch]) -> None:
-        """Batches that were read are those that were applied."""
+        """Check that the batches read are the ones that were applied."""
         if self.keyed.knows(stream_id):
             self.keyed.check(where, stream_id, batches)
             return
@@ -231,16 +226,14 @@ class Checks:
                 text = f"{where}: stream {stream_id} at {batch.base_offset}"
                 self.violate("wrong bytes", text)
 
-    # ---- acknowledgements
-
     def acknowledged(self, receipt: Receipt) -> None:
-        """A client is told that its append is done."""
+        """Note that a client got the receipt of an append."""
         end = self.acked_ends.get(receipt.stream, 0)
         self.acked_ends[receipt.stream] = max(end, receipt.last_offset + 1)
         self.promised(receipt.index, receipt.term)
 
     def promised(self, index: int, term: int) -> None:
-        """A client is told that what this entry does is done."""
+        """Note that a client was told an entry is committed; check a sample for durability."""
         self.acked_index = max(self.acked_index, index)
         is_drawn = self._world.rng.random() < self._world.mode.durability_share
         if is_drawn and not self._world.is_set_back:  # one node votes alone after a restore
@@ -254,7 +247,7 @@ class Checks:
             self.violate("acknowledged before it was durable", text)
 
     def _survives(self, node: SimNode, index: int, term: int) -> bool:
-        """Would the entry be there if the power failed now, and nothing unsynced were kept?"""
+        """Tell whether the entry would survive a power loss now that kept nothing unsynced."""
         disk = node.disk.synced_only(without="streams")
         if not disk.exists(f"{DATA}/wal"):
             return False

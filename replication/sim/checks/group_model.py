@@ -1,13 +1,15 @@
-"""What the rules of groups, leases and transactions make of the log, judged a second time.
+"""A reference model of groups, leases and transactions.
 
-Told of every entry once, in the log's order, with what the state machine answered. It knows the
-rules in their plainest form and nothing of the machine's tables, and says where the two disagree:
+The model is told of every entry once, in log order, with the state machine's answer. It has the
+rules in their plainest form and none of the machine's tables, and reports where the two disagree:
 
-- A commit under a lease counts while no newer one was given for its place; it never goes back.
+- A commit under a lease counts until a newer lease is given for its group and stream; it never goes
+  back.
 - A commit without a lease counts unless somebody's lease has not expired.
-- A commit that says which stream it means counts in no other one of the same name.
+- A commit that names a stream id does not count in another stream of the same name.
 - A lease is given to one member at a time, under a number larger than all before it.
-- All parts of a transaction or none, each judged by what those before it do; once for each key.
+- A transaction takes effect whole or not at all, each part judged after the earlier ones; and once
+  per idempotency key.
 - A producer's transaction is committed if it is open, and the producer has the newest epoch.
 - No new producer gets an id that another one had.
 """
@@ -59,14 +61,13 @@ from .job_model import GROUP, STREAM, JobModel
 
 GroupCommand = CommitOffset | AcquireLease | ReleaseLease | OfferJobs | WorkJobs
 GroupAndStream = tuple[str, str]
-"""Group and stream."""
 Verdict = type[Refused] | None
-"""Which refusal the rules ask for."""
+"""The refusal that the rules demand; None for success."""
 
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """A group's place in a stream."""
+    """A group's committed offset and lease in one stream."""
 
     offset: int | None = None
     lease: int | None = None
@@ -80,41 +81,39 @@ _NOTHING = Held()
 class GroupModel:
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.committed: set[tuple[int, str, str, int]] = set()
-        """Every commit that counted: index, group, stream, offset."""
+        """Every commit that counted: Raft index, group, stream, offset."""
         self.jobs = JobModel(violate)
         self._violate = violate
         self._held: dict[GroupAndStream, Held] = {}
         self._past: defaultdict[GroupAndStream, list[tuple[int, Held | None]]] = defaultdict(list)
-        """What became of each place, by index."""
+        """The history of each group and stream, as (Raft index, state)."""
         self._ends: dict[str, int] = {}
-        """The next offset of each stream there is."""
+        """The next offset of each existing stream."""
         self._ids: dict[str, str] = {}
-        """The id of each of them, as its maker was told."""
+        """The id of each stream, as its creator was told."""
         self._limits: dict[str, int] = {}
-        """How large records may be, of streams whose limit was altered."""
+        """The record size limit in bytes of each stream whose limit was altered."""
         self._done: dict[str, tuple[int, bytes]] = {}
-        """Index and digest of each transaction with a key."""
+        """The Raft index and digest of each transaction with an idempotency key."""
         self._epochs: dict[int, int] = {}
-        """The newest of each producer."""
+        """The newest epoch of each producer."""
         self._transactions: dict[tuple[int, int], TransactionState] = {}
-        """How the newest one of a producer and epoch stands."""
+        """The state of the newest transaction, by producer and epoch."""
         self._lease = 0
         self._producer = 0
-        """The newest of both that was given to anybody."""
+        """The newest lease number and producer id given out."""
         self._time_ms = 0
         self._told_ms: int | None = None
         self._log_ms: int | None = None
-        """The newest `Tick`; None at feature level 1, which has none."""
+        """The time of the newest `Tick` in ms; None at feature level 1, which has none."""
         self._index = 0
 
     def go_on_after(self, lost: GroupModel) -> None:
-        """Clients still have what they were given by a cluster that is lost."""
+        """Continue after a restore: clients still hold the `lost` cluster's leases and ids."""
         self._lease, self._producer = lost._lease, lost._producer
 
-    # ---- what a node shows
-
     def check_node(self, where: str, index: int, table: GroupTable) -> None:
-        """A node that has applied `index` shows what the log made of it up to there."""
+        """Check a node's groups against the model as of Raft index `index`."""
         shown = {
             (group, stream): (position.offset, position.lease and position.lease.id)
             for group, stream, position in table.position_table.rows()
@@ -131,8 +130,6 @@ class GroupModel:
         past = self._past[place]
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
-
-    # ---- the log
 
     def applied(self, index: int, command: Command, result: Any) -> None:
         self._index = index
@@ -190,7 +187,7 @@ class GroupModel:
             self._put((GROUP, STREAM), Held(self.jobs.offset))
 
     def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
-        """Complain if another answer was given than the rules have; `kind`: of one too generous."""
+        """Report an answer that is not the `verdict`; `kind` names a missing or wrong refusal."""
         given = type(result) if isinstance(result, Refused) else None
         if given is not verdict:
             kind = "refused for no reason" if given is not None and verdict is None else kind
@@ -213,8 +210,6 @@ class GroupModel:
 
     def _is_leased(self, held: Held) -> bool:
         return held.lease is not None and held.expires_at > self._time_ms
-
-    # ---- commits and leases
 
     def _of_commit(self, commit: CommitOffset, ends: dict[str, int]) -> Verdict:
         held = self._held.get((commit.group, commit.stream), _NOTHING)
@@ -279,8 +274,6 @@ class GroupModel:
             for place in places:
                 self._put(place, None)
 
-    # ---- appends and transactions
-
     def _appended(self, command: AppendBatch, result: Any) -> None:
         if isinstance(result, Receipt) and not result.duplicate:
             if result.first_offset != self._ends[command.stream]:
@@ -343,7 +336,7 @@ class GroupModel:
             self._violate("done twice", f"entry {self._index}, first {index}: {result}")
 
     def _of_transaction(self, command: Transact, ends: dict[str, int]) -> Verdict:
-        """Moves `ends` on by what the appends would add."""
+        """Return the verdict on a transaction, advancing `ends` by its appends."""
         if command.producer is not None:
             is_open = self._transactions.get(command.producer) is TransactionState.OPEN
             verdict = self._of_producer(command.producer, is_open)

@@ -1,6 +1,6 @@
-"""What clients did, what they were told, and whether the cluster kept its word in the end.
+"""The history of clients' appends and answers, checked against the streams at the end.
 
-Pure, and knows nothing of the simulator: drills on real clusters are judged by it, too.
+This module is pure and knows nothing of the simulator: it also judges drills on real clusters.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import TypeAlias
 from ...types import Receipt
 
 Violate: TypeAlias = Callable[[str, str], object]
-"""Takes the kind of promise that was broken, and how."""
+"""A callback for a broken guarantee; it takes the kind and a description."""
 
 
 class Outcome(enum.Enum):
@@ -43,7 +43,7 @@ class Operation:
 
     @property
     def is_repeatable(self) -> bool:
-        """A retry is answered with the first receipt, so that unknown outcomes can be retried."""
+        """True if a retry gets the first receipt, so that an unknown outcome can be retried."""
         return self.key is not None or self.producer is not None
 
 
@@ -55,13 +55,13 @@ class History:
         return [each for each in self.operations if each.outcome == Outcome.ACKED]
 
     def forget_since(self, moment: float) -> None:
-        """What was done since is lost, and clients know it."""
+        """Forget the outcomes since `moment`: a restore has lost them, and clients know it."""
         for operation in self.operations:
             if operation.ended_at >= moment:
                 operation.outcome, operation.receipt = Outcome.PENDING, None
 
     def check(self, violate: Violate, contents: Mapping[str, Mapping[int, bytes]]) -> None:
-        """Compare with the records that the streams hold in the end, by stream and offset."""
+        """Compare the history with the streams' final records, given by stream and offset."""
         places: dict[str, dict[bytes, list[int]]] = {}
         for name, records in contents.items():
             places[name] = defaultdict(list)
@@ -99,7 +99,7 @@ class History:
             violate("condition ignored", text)
 
     def _check_order(self, violate: Violate, stream: str, places: dict[bytes, list[int]]) -> None:
-        """What began after another append was acknowledged lies behind it."""
+        """Check that an append begun after another was acknowledged has a higher offset."""
         events: list[tuple[float, int, int, Operation]] = []
         for operation in self.operations:
             found = places.get(operation.values[0]) if operation.stream == stream else None

@@ -1,14 +1,13 @@
-"""What the rules of jobs make of the log, judged a second time.
+"""A reference model of job queues, part of `group_model.py`.
 
-It is a part of `group_model.py`: told of every entry, it knows the rules in their plainest form,
-and says where the state machine's answers differ.
+The model is told of every entry, has the rules in their plainest form, and reports where the state
+machine's answers differ.
 
-- A worker gets the oldest records that nobody has, each but the first of its key only when the one
-  before it is done.
-- What is done is never handed out again; all that is not, is.
-- Who had a record too long may still say that it is done, until somebody else got it.
-- An attempt is a record that was begun. Workers that fell silent before they had begun it for sure
-  count as one, and only once another one fell silent that had.
+- A worker gets the oldest records that nobody holds, and of one key only the oldest not yet done.
+- A record that is done is never handed out again; every other one is.
+- A worker whose lease has expired may still finish a record, until another worker gets it.
+- An attempt is a record that was begun. Workers that fell silent without having surely begun it
+  count as one attempt together, and only once a worker that had begun it fell silent too.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ from ...types import LeasedJobs, ReturnedJobs
 
 GROUP = "workers"
 STREAM = "jobs"
-"""The one that workers share; nobody trims or compacts it."""
+"""The stream that workers share; nobody trims or compacts it."""
 
 
 @dataclass(slots=True)
@@ -37,13 +36,13 @@ class Open:
     lease: int = 0
     is_begun: bool = True
     tried: int = 0
-    """Attempts of which workers told the end."""
+    """The number of attempts whose end a worker reported."""
     silences: list[bool] = field(default_factory=list)
-    """Of workers since; whether each had begun it."""
+    """One flag per worker that fell silent since: whether it had begun the record."""
 
     @property
     def attempts(self) -> int:
-        """With the one that is under way."""
+        """The number of attempts, including the one under way."""
         uncounted = any(self.silences) and not self.silences[0]
         return self.tried + sum(self.silences) + uncounted + (self.lease > 0)
 
@@ -67,13 +66,13 @@ class JobModel:
         self.done: set[int] = set()
         self._violate = violate
         self._keys: list[bytes | None] = []
-        """Of all records there are."""
+        """The key of every record in the stream, by offset."""
         self._open: dict[int, Open] = {}
         self._read_to = 0
 
     @property
     def offset(self) -> int:
-        """All below it is done."""
+        """The offset below which every record is done."""
         return min(self._open, default=self._read_to)
 
     def appended(self, command: AppendBatch) -> None:
@@ -93,7 +92,7 @@ class JobModel:
                 self._read_to = offset + 1
 
     def has(self, lease: int, offsets: Iterable[int]) -> bool:
-        """Were all of them handed out under this lease, and to nobody since?"""
+        """Tell whether all `offsets` were handed out under `lease`, and to nobody since."""
         return all(
             lease and each in self._open and self._open[each].lease == lease for each in offsets
         )
@@ -126,7 +125,7 @@ class JobModel:
             self._violate("jobs differ", f"entry {index}: {command} gives {result}, due is {due}")
 
     def _told(self, command: WorkJobs, now: int) -> list[int]:
-        """What a worker says of its records; returns those that are not its own any more."""
+        """Apply a worker's report; return the offsets that it has lost to others."""
         lost = [offset for part in command.done for offset in self.finish(part)]
         for kept in command.kept:
             for offset in kept.offsets:
@@ -157,7 +156,7 @@ class JobModel:
         return free
 
     def check_node(self, where: str, table: GroupTable) -> None:
-        """A node that has applied everything has all open records, and no others."""
+        """Check that a node that has applied everything has exactly the open records."""
         queue = table.jobs.find(GROUP, STREAM)
         open_jobs = queue.open.items() if queue is not None else ()
         shown = {offset: (job.free_at, job.attempts, job.lease) for offset, job in open_jobs}

@@ -1,4 +1,4 @@
-"""What must hold of streams that are compacted.
+"""Checks of compacted streams.
 
 - A record that is there is the one that was appended at its offset, unchanged.
 - A record that is missing has a newer one of its key, or is a tombstone.
@@ -22,7 +22,7 @@ _BODY_BYTES_MAX = 1 << 20
 
 
 class KeyedRecords:
-    """All records ever appended to streams that are compacted, and what may be missing of them."""
+    """A record of every append to a compacted stream, to judge what may be missing."""
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
@@ -30,7 +30,7 @@ class KeyedRecords:
         self._newest: dict[int, dict[bytes | None, int]] = {}
 
     def note(self, stream: Stream, item: AppendBatch, receipt: Receipt) -> None:
-        """A batch was applied, by the first node to do so."""
+        """Note a batch, when the first node applies it."""
         if not policy.compacts(stream.config):
             return
         records = self._streams.setdefault(stream.id, {})
@@ -45,7 +45,7 @@ class KeyedRecords:
         return stream_id in self._streams
 
     def check(self, where: str, stream_id: int, batches: list[Batch]) -> None:
-        """What was read is what was appended, but for what compaction may take away."""
+        """Check batches against the appends: only what compaction may remove is missing."""
         known = self._streams[stream_id]
         for batch in batches:
             found = {record.offset: record for record in batch.records()}
@@ -64,7 +64,7 @@ class KeyedRecords:
             self._violate("a newest record is lost", text)
 
     def check_end(self, where: str, stream: Stream, batches: list[Batch]) -> None:
-        """Nothing a tombstone deleted has come back."""
+        """Check that no record outlives the tombstone that deleted it."""
         if stream.id not in self._streams:
             return
         left = {record.offset: record for batch in batches for record in batch.records()}

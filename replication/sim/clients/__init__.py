@@ -1,1 +1,1 @@
-"""Simulated users: they append, read, consume, search, and note what they were told."""
+"""Simulated clients: they append, read, consume, search, and note what they were told."""

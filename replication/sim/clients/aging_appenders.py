@@ -1,4 +1,4 @@
-"""A client that appends to a stream whose records are to go soon, with long pauses."""
+"""A client that appends, with long pauses, to a stream with a short retention."""
 
 from __future__ import annotations
 
@@ -6,22 +6,20 @@ from functools import partial
 from random import Random
 from typing import Any
 
-import xxhash
-
 from ....storage.batches.record import Record, encode_records
 from ...errors import OutcomeUnknown, Refused
-from ...state.commands import AppendBatch, Command
+from ...state.commands import Command
 from ...types import Receipt
 from ..checks.ages import AGED_STREAM
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import Caller
+from .callers import Caller, append_of
 
 PAUSES_S = (0.05, 0.05, 0.5, 5.0)
 
 
 class AgingAppender(Caller):
-    """Every append is repeated until it is done."""
+    """An appender to the aged stream; it repeats every append until that is acknowledged."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         super().__init__(world, rng)
@@ -37,11 +35,9 @@ class AgingAppender(Caller):
 
     def _command(self, value: bytes, node: SimNode) -> Command:
         body = encode_records([Record(value)])
-        digest = xxhash.xxh3_128_digest(body)
-        self.world.checks.ages.offered(digest)
-        key = f"aging {self._count}"
-        now_ms = node.wall_ms()
-        return AppendBatch(AGED_STREAM, body, 1, len(value), now_ms, None, None, None, key, digest)
+        command = append_of(AGED_STREAM, body, len(value), node, key=f"aging {self._count}")
+        self.world.checks.ages.offered(command.digest)
+        return command
 
     def _ended(self, value: bytes, outcome: Any) -> None:
         if isinstance(outcome, Receipt):

@@ -1,7 +1,7 @@
-"""Clients: they append through whoever leads, with retries, and read on any node.
+"""The base of clients that write, and the clients that append and manage streams.
 
-The way between a client and a node takes a moment and breaks when the node dies: the client does
-not know then what became of its request.
+A request takes a moment to reach a node, and is lost when the node dies: the client then does not
+know its outcome.
 """
 
 from __future__ import annotations
@@ -41,15 +41,16 @@ from ..checks.ages import AGED_STREAM, RETENTION_S
 from ..checks.history import History, Operation, Outcome
 from ..cluster import Cluster
 from ..world.node import SimNode
+from ..world.scheduler import Step
 from .kafka_bodies import kafka_body, knows_kafka
 
 SHARED_STREAMS = ("a", "b", "c")
 OWN_STREAM = "d"
-"""Only appended to on the condition that nobody else did, by few clients."""
+"""The stream for conditional appends (`if_offset`), which few clients write."""
 KEYED_STREAM = "k"
-"""Compacted all the time: `keyed_appenders.py`."""
+"""The stream that is compacted all the time; `keyed_appenders.py` writes it."""
 STREAMS = (*SHARED_STREAMS, OWN_STREAM)
-"""Streams that stay; appends to them are followed to the end."""
+"""The streams that stay; the history checks their appends at the end."""
 PASSING_STREAMS = ("x", "y")
 """Streams that are created, trimmed and deleted all the time."""
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 12 << 10}
@@ -69,16 +70,16 @@ CONFIGS: dict[str, dict[str, int | str | bool]] = {
     PASSING_STREAMS[1]: {**KEYED_CONFIG, **PASSING_CONFIG, "cleanup.policy": "compact,delete"},
 }
 AGAIN_SHARE = 0.1
-"""So many acknowledged appends are sent once more, as if the answer had been lost."""
+"""The share of acknowledged appends that are sent again, as if the answer had been lost."""
 
 STALE = (OutOfOrderSequence, ProducerExpired, ProducerFenced)
-"""What a producer hears of a cluster that was set back: it begins anew."""
+"""The refusals that make a producer register again after a restore."""
 
 Then = Callable[[Any], None]
 
 
 class Caller:
-    """Sends one command to whoever leads, and again until somebody answers."""
+    """A client that sends commands to the node that it takes for the leader."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         self.world = world
@@ -88,11 +89,11 @@ class Caller:
     def delay(self) -> float:
         return 0.0002 + self.rng.expovariate(1 / 0.0005)
 
-    def later(self, delay_s: float, step: Callable[[], None]) -> None:
+    def later(self, delay_s: float, step: Step) -> None:
         self.world.scheduler.after(delay_s, step)
 
     def call(self, make: Callable[[SimNode], Command], then: Then) -> None:
-        """One attempt; `then` hears a result, a refusal, or OutcomeUnknown, exactly once."""
+        """Make one attempt; `then` gets a result, a refusal or OutcomeUnknown, exactly once."""
         node = self.world.nodes[self._guess]
         answered: list[bool] = []
 
@@ -103,6 +104,17 @@ class Caller:
                 then(outcome)
 
         self.later(self.delay(), partial(self._arrive, node, node.life, make, answer))
+
+    def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
+        """Create a stream, trying again until that is acknowledged, and go on with `then`."""
+
+        def created(outcome: Any) -> None:
+            if isinstance(outcome, tuple):
+                then()
+            else:
+                self.later(0.1, partial(self.create, name, config, then))
+
+        self.call(lambda node: CreateStream(name, config, node.wall_ms()), created)
 
     def _arrive(
         self, node: SimNode, life: int, make: Callable[[SimNode], Command], answer: Then
@@ -125,7 +137,7 @@ class Caller:
 
 
 class Appender(Caller):
-    """Appends batches of its own, one after the other or a few at a time."""
+    """A client that appends batches, one after the other or a few at a time."""
 
     def __init__(self, world: Cluster, rng: Random, history: History, number: int) -> None:
         super().__init__(world, rng)
@@ -133,12 +145,10 @@ class Appender(Caller):
         self._number = number
         self._kind = ("key", "producer", "plain", "condition")[number % 4]
         self._compresses = world.seed % 4 == 2
-        """Compress the same append now in one way, now in another, as nodes of other settings and
-        versions would.
-        """
+        """True if retries use varying codecs, as nodes of other settings or versions would."""
         self._producer: tuple[int, int] | None = None
         self._is_kafka = self._kind == "producer" and world.seed % 2 == 1
-        """Count as Kafka's producers do, and send batches of theirs, once all nodes know them."""
+        """True if it sends Kafka batches with Kafka's sequences, once all nodes know them."""
         self._sequences = dict.fromkeys(STREAMS, 0)
 
     def begin(self) -> None:
@@ -160,7 +170,7 @@ class Appender(Caller):
             self.later(0.1, self.begin)
 
     def _next(self) -> None:
-        """Think, then append; several at once now and then, where order does not matter."""
+        """Append: now and then several batches at once, where their order does not matter."""
         if self.world.is_healing:
             return
         burst = self.rng.choice((1, 1, 1, 6)) if self._kind in ("key", "plain") else 1
@@ -248,7 +258,7 @@ class Appender(Caller):
         self.world.trace.add(f"append {operation.number}: {outcome.value} {operation.receipt}")
 
     def _is_final(self, outcome: Any) -> bool:
-        """A refusal that trying again cannot change."""
+        """Tell whether the outcome is a refusal that a retry cannot change."""
         if isinstance(outcome, RecordTooLarge):
             return False  # limits are raised again
         if isinstance(outcome, UnknownStream):
@@ -257,7 +267,7 @@ class Appender(Caller):
 
 
 class StreamOwner(Caller):
-    """Creates the streams that stay, then creates, fills, trims and deletes others."""
+    """A client that creates the lasting streams, then creates, fills, trims and deletes others."""
 
     def begin(self) -> None:
         names = (KEYED_STREAM, AGED_STREAM, *STREAMS)
@@ -292,9 +302,7 @@ class StreamOwner(Caller):
     def _filling(self, name: str, node: SimNode) -> Command:
         value = self.rng.randbytes(20) * 20
         body = encode_records([Record(value, b"key %d" % self.rng.randrange(3))])
-        digest = xxhash.xxh3_128_digest(body)
-        wall_ms = node.wall_ms()
-        return AppendBatch(name, body, 1, len(value), wall_ms, None, None, None, None, digest)
+        return append_of(name, body, len(value), node)
 
     def _pass(self) -> None:
         if self.world.is_healing:
@@ -309,10 +317,27 @@ class StreamOwner(Caller):
         self.later(self.rng.expovariate(1 / 0.2), self._pass)
 
 
+def append_of(
+    stream: str,
+    body: bytes,
+    record_bytes_max: int,
+    node: SimNode,
+    *,
+    count: int = 1,
+    key: str | None = None,
+    codec: int = CODEC_NONE,
+) -> AppendBatch:
+    """Return the command for an append outside of the history; `key` is its idempotency key."""
+    digest, now_ms = xxhash.xxh3_128_digest(body), node.wall_ms()
+    return AppendBatch(
+        stream, body, count, record_bytes_max, now_ms, None, None, None, key, digest, codec
+    )
+
+
 def batch_of(
     operation: Operation, wall_ms: int, codec: int = CODEC_NONE, packed: bytes | None = None
 ) -> AppendBatch:
-    """What an append sends; `packed`: its body, if it is compressed."""
+    """Return the command for an append of the history; `packed` is its compressed body, if any."""
     return AppendBatch(
         operation.stream,
         operation.body if packed is None else packed,
@@ -329,5 +354,5 @@ def batch_of(
 
 
 def is_decided(outcome: Any) -> bool:
-    """Apply itself refused, and would again."""
+    """Tell whether the state machine itself refused the command, as it would again."""
     return isinstance(outcome, Refused) and type(outcome) is not Refused and not outcome.retriable

@@ -1,6 +1,4 @@
-"""Clients that append on the condition that a key is unchanged since they last saw it: whoever
-succeeds has to be the only one.
-"""
+"""Clients that append only if a key is unchanged since they saw it: only one may succeed."""
 
 from __future__ import annotations
 
@@ -10,22 +8,20 @@ from functools import partial
 from random import Random
 from typing import Any
 
-import xxhash
-
 from ....storage.batches.record import Record, decode_rows, encode_records
 from ...engine.guards import AppendCondition
 from ...errors import ConditionFailed, OutcomeUnknown, ReplicationError
-from ...state.commands import AppendBatch, Command, CreateStream
+from ...state.commands import AppendBatch, Command
 from ...types import NoRecord, Receipt
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, TIMEOUT_S, Caller
+from .callers import AGAIN_SHARE, TIMEOUT_S, Caller, append_of
 
 STREAM = "claims"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
 KEYS = (b"p", b"q")
 PLAIN_SHARE = 0.2
-"""So many appends come without a condition, and take keys away."""
+"""The share of appends without a condition, which take a key from whoever had it."""
 CLAIM_EVERY_S = 0.2
 
 
@@ -34,9 +30,9 @@ class Claim:
     value: bytes
     key: bytes
     since: int | None
-    """None: without a condition."""
+    """The offset after which the key must have no record; None for an unconditional append."""
     once: str | None
-    """Idempotency key: such a claim is sent again until its fate is known."""
+    """The idempotency key, if any: such a claim is sent again until its outcome is known."""
     is_done: bool = False
 
 
@@ -48,16 +44,7 @@ class Claimer(Caller):
         self._claims: list[Claim] = []
 
     def begin(self) -> None:
-        self.call(self._creation, self._created)
-
-    def _creation(self, node: SimNode) -> Command:
-        return CreateStream(STREAM, CONFIG, node.wall_ms())
-
-    def _created(self, outcome: Any) -> None:
-        if isinstance(outcome, tuple):
-            self._next()
-        else:
-            self.later(0.1, self.begin)
+        self.create(STREAM, CONFIG, self._next)
 
     def _next(self) -> None:
         self.later(self.rng.expovariate(1 / CLAIM_EVERY_S), self._claim)
@@ -77,10 +64,7 @@ class Claimer(Caller):
 
     def _command(self, claim: Claim, node: SimNode) -> Command:
         body = encode_records([Record(claim.value, claim.key)])
-        digest = xxhash.xxh3_128_digest(body)
-        return AppendBatch(
-            STREAM, body, 1, 10, node.wall_ms(), None, None, None, claim.once, digest
-        )
+        return append_of(STREAM, body, 10, node, key=claim.once)
 
     def _submit(
         self, node: SimNode, make: Callable[[SimNode], Command], answer: Callable[[Any], None]
@@ -127,7 +111,7 @@ class Claimer(Caller):
         self._next()
 
     def _check(self, claim: Claim, receipt: Receipt) -> None:
-        """The condition held, and it is there once."""
+        """Check that the condition held, and that the claim is in the stream once."""
         for offset, key, value in self._records():
             text = f"{claim.value!r} at {receipt.first_offset}, unchanged since {claim.since}"
             if value == claim.value and offset != receipt.first_offset:
@@ -138,7 +122,7 @@ class Claimer(Caller):
                 self.world.checks.violate("condition did not hold", text)
 
     def _check_refusal(self, claim: Claim, in_the_way: int) -> None:
-        """The condition did not hold: another record of the key is behind what was seen."""
+        """Check that the condition really failed: the key has a record after the one seen."""
         keys = {offset: key for offset, key, _ in self._records()}
         is_behind = claim.since is not None and in_the_way > claim.since
         if not is_behind or keys.get(in_the_way) != claim.key:
@@ -146,7 +130,7 @@ class Claimer(Caller):
             self.world.checks.violate("a condition that holds was refused", text)
 
     def _records(self) -> Iterator[tuple[int, bytes | None, bytes | None]]:
-        """Offset, key and value of every record that was ever applied."""
+        """Yield the offset, key and value of every record that was ever applied."""
         nodes = (node for node in self.world.nodes.values() if node.process is not None)
         machines = (node.process.recovered.machine for node in nodes if node.process is not None)
         stream_id = next(each.streams[STREAM].id for each in machines if STREAM in each.streams)

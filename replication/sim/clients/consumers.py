@@ -1,6 +1,6 @@
-"""Clients that consume: they take leases, commit how far they have come, and write what they make
-of it in the same transaction. Some are slow, some never give back what they hold, and now and then
-a copy of an old commit arrives late.
+"""Consumers: they take leases, commit offsets, and write their output in the same transaction.
+
+Some are slow, some never release their lease, and now and then an old commit arrives late.
 """
 
 from __future__ import annotations
@@ -31,23 +31,21 @@ from .callers import AGAIN_SHARE, PASSING_STREAMS, SHARED_STREAMS, Caller, batch
 GROUPS = ("g", "h")
 TTLS_MS = (100, 500, 5_000)
 LATE_SHARE = 0.1
-"""So often an earlier commit is sent again behind a later one."""
-
-Step = Callable[[], None]
+"""The share of steps that send an earlier commit again after a later one."""
 
 
 @dataclass(slots=True)
 class Work:
-    """What a consumer does under one lease."""
+    """A consumer's progress under one lease."""
 
     group: str
     stream: str
     lease: int
     ttl_ms: int
     offset: int
-    """Committed so far, as far as it knows."""
+    """The committed offset, as far as the consumer knows."""
     left: int
-    """Steps still to go."""
+    """The number of steps still to go."""
     committed: list[int] = field(default_factory=list)
 
 
@@ -71,7 +69,7 @@ class Consumer(Caller):
         self._read: dict[str, int | None] = {}
 
     def begin(self) -> None:
-        """Think, then do one thing, from beginning to end."""
+        """Pause, then take a lease, commit without one, or delete a group."""
         if self.world.is_healing:
             return
         self._look()
@@ -82,7 +80,7 @@ class Consumer(Caller):
         self.later(pause_s, step)
 
     def _look(self) -> None:
-        """What any node shows is what the log made of it."""
+        """Check a random node's groups against the model."""
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
         if node.process is not None:
             machine = node.process.recovered.machine
@@ -92,8 +90,6 @@ class Consumer(Caller):
         streams = (*SHARED_STREAMS, *PASSING_STREAMS[:1])
         return self.rng.choice(GROUPS), self.rng.choice(streams)
 
-    # ---- without a lease
-
     def _commit_plainly(self) -> None:
         group, stream = self._place()
         offset = self.rng.randint(0, self.world.checks.acked_ends.get(stream, 0))
@@ -101,7 +97,7 @@ class Consumer(Caller):
         self._until_decided(make, self._committed)
 
     def _read_in(self, stream: str) -> int | None:
-        """Return which stream of that name this client read in; it may be gone. None: it forgot."""
+        """Return the id of the stream that this client last read under that name, if any."""
         node = self.world.nodes[self.rng.choice(self.world.node_ids)]
         if node.process is not None and self.rng.random() < 0.3:
             found = node.process.recovered.machine.streams.get(stream)
@@ -115,8 +111,6 @@ class Consumer(Caller):
     def _delete_group(self) -> None:
         name = self.rng.choice(GROUPS)
         self.call(lambda node: DeleteGroup(name, node.wall_ms()), lambda outcome: self.begin())
-
-    # ---- under a lease
 
     def _acquire(self) -> None:
         group, stream = self._place()
@@ -136,7 +130,7 @@ class Consumer(Caller):
         self.call(make, granted)
 
     def _go_on(self, work: Work) -> None:
-        """Rest a little, or for so long that the lease expires; then the next step."""
+        """Pause a little, or until the lease has expired; then take the next step."""
         if self.world.is_healing:
             return
         if not work.left:
@@ -169,7 +163,7 @@ class Consumer(Caller):
             self.begin()
 
     def _release(self, work: Work) -> None:
-        """Or leave without a word."""
+        """Release the lease, or sometimes just leave."""
         if self.rng.random() < 0.4:
             self.begin()
             return
@@ -192,7 +186,7 @@ class Consumer(Caller):
         return CommitOffset(group, stream, offset, lease, node.wall_ms(), stream_id)
 
     def _check_commit(self, outcome: Any) -> None:
-        """What a client was told is done is in the log."""
+        """Check that an acknowledged commit is in the log."""
         if not isinstance(outcome, CommitReceipt):
             return
         checks = self.world.checks
@@ -202,7 +196,7 @@ class Consumer(Caller):
         checks.promised(outcome.index, outcome.term)
 
     def _until_decided(self, make: Callable[[SimNode], Command], then: Callable[..., None]) -> None:
-        """Send it again until somebody answers for sure: twice is as good as once."""
+        """Send an idempotent command again and again, until its outcome is certain."""
 
         def ended(outcome: Any) -> None:
             if not isinstance(outcome, (Refused, OutcomeUnknown)) or is_decided(outcome):
@@ -214,8 +208,6 @@ class Consumer(Caller):
                 self.later(self.rng.uniform(0.01, 0.1), again)
 
         self.call(make, ended)
-
-    # ---- transactions
 
     def _transact(self, work: Work) -> None:
         self._transactions += 1

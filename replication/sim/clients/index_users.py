@@ -1,9 +1,9 @@
-"""Clients that define indexes and search: what is found is what was written.
+"""Clients that define secondary indexes and search: they must find what was written.
 
-A stream of its own, with keys and JSON values, trimmed now and then; its indexes come, change and
-go while nodes crash. A search is driven as `Replica` drives it, page after page, and compared with
-all that was committed: everything found is right, in order and there once, and nothing is missing
-that was there before it began and is there still.
+Their stream has keys and JSON values, and is trimmed now and then; its indexes come, change and go
+while nodes crash. A search runs page by page, as in `Replica`, and is compared with all that was
+committed: every record found matches, in order and once, and none is missing that was there before
+the search began and still is.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ import json
 from collections.abc import Iterator
 from functools import partial
 from random import Random
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
-import xxhash
 
 from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ....storage.batches.record import Record, StoredRecord, decode_rows, encode_records
@@ -29,22 +28,13 @@ from ...errors import (
     UnknownStream,
 )
 from ...search.terms import Asked, Terms
-from ...state.commands import (
-    AppendBatch,
-    Command,
-    CreateIndex,
-    CreateStream,
-    DropIndex,
-    TrimStream,
-)
+from ...state.commands import Command, CreateIndex, CreateStream, DropIndex, TrimStream
 from ...state.stream import Stream
 from ..cluster import Cluster
 from ..world.node import SimNode
 from ..world.process import Process
-from .callers import Caller
+from .callers import Caller, append_of
 from .kafka_bodies import kafka_body, knows_kafka
-
-T = TypeVar("T")
 
 STREAM = "indexed"
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 1 << 10, "retention.records": 150}
@@ -60,11 +50,11 @@ WRITE_EVERY_S = 0.15
 SEARCH_EVERY_S = 0.15
 PAGE_BYTES = 400
 GIVES_UP = (NotReady, OffsetTrimmed, UnknownIndex, UnknownStream, BadSearch)
-"""What a search may end with: the stream and its indexes change meanwhile."""
+"""The errors that may end a search, because the stream and its indexes change meanwhile."""
 
 
 class IndexUser(Caller):
-    """Appends, defines and trims; its searches run on any node."""
+    """A client that appends, defines indexes and trims; its searches run on any node."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         super().__init__(world, rng)
@@ -103,10 +93,7 @@ class IndexUser(Caller):
         codec, body = CODEC_NONE, encode_records(records)
         if self.rng.random() < 0.5 and knows_kafka(node):
             codec, body = CODEC_KAFKA, kafka_body(records)
-        digest, now = xxhash.xxh3_128_digest(body), node.wall_ms()
-        return AppendBatch(
-            STREAM, body, len(records), 200, now, None, None, None, None, digest, codec
-        )
+        return append_of(STREAM, body, 200, node, count=len(records), codec=codec)
 
     def _record(self) -> Record:
         rng = self.rng
@@ -241,7 +228,7 @@ class Searcher:
             self._world.checks.violate("wrong key", text)
 
     def _written(self, stream: Stream) -> Iterator[StoredRecord]:
-        """All records of the stream that were ever committed."""
+        """Yield all records of the stream that were ever committed."""
         for first, body in self._world.checks.bodies_of(stream.id):
             for offset, (key, value, headers, _) in enumerate(decode_rows(body), first):
                 yield StoredRecord(offset, 0, key, value, headers or {})

@@ -19,6 +19,6 @@ def kafka_body(records: Sequence[Record]) -> bytes:
 
 
 def knows_kafka(node: SimNode | None) -> bool:
-    """Has this node applied that all nodes know Kafka's batches?"""
+    """Tell whether the node has applied the feature level that allows Kafka's batches."""
     process = node.process if node is not None else None
     return process is not None and process.recovered.machine.feature_level >= 5

@@ -19,7 +19,7 @@ from .callers import KEYED_STREAM, Caller
 from .kafka_bodies import kafka_body, knows_kafka
 
 KEYS = 6
-"""In use at a time: one after the other falls out of use, some of them with a tombstone."""
+"""The number of keys in use at a time; they drop out one by one, some with a tombstone."""
 KEY_LASTS_S = 1.0
 LONG_KEY = b"a longer key " * 5
 THINK_S = 0.2
@@ -27,7 +27,7 @@ TOMBSTONE_SHARE = 0.15
 
 
 class KeyedAppender(Caller):
-    """Appends small batches of records with keys; every append is repeated until it is done."""
+    """A client that appends small keyed batches, repeating each until it is acknowledged."""
 
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)

@@ -1,4 +1,4 @@
-"""Somebody who changes streams under the hands of those who use them."""
+"""A client that alters streams while others use them."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ from ..world.node import SimNode
 from .callers import SHARED_STREAMS, Caller
 
 LIMITS_BYTES = (5, 50, 500)
-"""Even the smallest records are larger than the first."""
+"""Record size limits to set; even the smallest records exceed the first."""
 EVERY_S = 2.0
 
 
 class Operator(Caller):
-    """Lowers the limit of a stream's records now and then, and raises it again."""
+    """A client that lowers a stream's record size limit now and then, and raises it again."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         super().__init__(world, rng)
@@ -31,7 +31,7 @@ class Operator(Caller):
 
     def _set(self, limit_bytes: int) -> None:
         if self._stream not in self.world.checks.created:
-            # Whoever creates it may have to ask again, and means the same settings.
+            # Its creator may still retry, and would be refused if the settings differed.
             self.later(0.1, partial(self._set, limit_bytes))
             return
         self.call(partial(self._alteration, limit_bytes), partial(self._altered, limit_bytes))

@@ -22,14 +22,14 @@ PATIENCE_S = 5.0
 
 
 class Reader:
-    """Reads now here, now there, and remembers what each node has shown."""
+    """A client that reads on random nodes, and remembers what each has shown."""
 
     def __init__(self, world: Cluster, rng: Random, history: History) -> None:
         self._world = world
         self._rng = rng
         self._history = history
         self._shown: dict[tuple[str, str], int] = {}
-        """High watermark seen, by node and stream; a restart is no excuse for showing less."""
+        """The high watermark seen, by node and stream; not even a restart may lower it."""
 
     def begin(self) -> None:
         if self._world.is_healing:
@@ -40,13 +40,13 @@ class Reader:
         node.enter(partial(read, node))
 
     def _candidates(self) -> list[str]:
-        """All nodes, or those that say they lead: one of them may be wrong."""
+        """Return all nodes, or sometimes those that claim to lead: one of them may be wrong."""
         world = self._world
         leaders = [node.id for node in world.nodes.values() if node.is_leader]
         return leaders if leaders and self._rng.random() < 0.4 else world.node_ids
 
     def _linearizable(self, node: SimNode) -> None:
-        """Ask for an index, wait for it, read: everything acknowledged by now must be there."""
+        """Read after a barrier: everything acknowledged by now must be there."""
         floor = dict(self._world.checks.acked_ends)
         node.run(self._read_behind_barrier(node, floor))
 
@@ -57,7 +57,7 @@ class Reader:
             await self._expect(node, floor, "linearizable")
 
     def _after_token(self, node: SimNode) -> None:
-        """Wait for the index of a receipt and read: that append must be there."""
+        """Wait for the Raft index of a receipt, then read: that append must be there."""
         acked = self._history.operations[-200:]
         receipts = [each.receipt for each in acked if each.receipt is not None]
         if receipts:
@@ -73,7 +73,7 @@ class Reader:
         node.run(self._expect(node, {}, "local"))
 
     async def _expect(self, node: SimNode, floor: dict[str, int], kind: str) -> None:
-        """Look at all streams of a node that says it has caught up."""
+        """Check all streams of a node that says it has caught up against `floor`."""
         process = node.process
         assert process is not None
         if not process.core.synced:

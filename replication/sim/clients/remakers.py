@@ -1,7 +1,7 @@
-"""A client that deletes its stream and makes it again under its name: nothing of the former one
-is in the next, neither records nor idempotency keys.
+"""A client that deletes its stream and creates it again under the same name.
 
-It does one thing after the other, so it knows exactly what there must be, on every node.
+Neither records nor idempotency keys may survive into the new stream. The client does one thing at a
+time, so it knows exactly what every node must have.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Remaker(Caller):
         super().__init__(world, rng)
         self._made = 0
         self._values: list[bytes] = []
-        """What the stream holds."""
+        """The values that the stream holds."""
 
     def begin(self) -> None:
         self._made += 1
@@ -56,7 +56,7 @@ class Remaker(Caller):
             self.later(self.rng.expovariate(1 / THINK_S), step)
 
     def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
-        """Send it until its outcome is certain; all that is sent here may come twice."""
+        """Send an idempotent command again and again, until its outcome is certain."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, OutcomeUnknown) or (
@@ -68,13 +68,11 @@ class Remaker(Caller):
 
         self.call(make, ended)
 
-    # ---- what it does
-
     def _append(self) -> None:
         number = len(self._values)
         value = b"%d.%d %b" % (self._made, number, bytes(self.rng.choice((0, 300))))
         body = encode_records([Record(value)])
-        digest = xxhash.xxh3_128_digest(b"%d" % number)  # as if the same came in each life
+        digest = xxhash.xxh3_128_digest(b"%d" % number)  # equal in each stream, like the key
 
         def make(node: SimNode) -> Command:
             once, now_ms = f"key {number}", node.wall_ms()
@@ -98,7 +96,7 @@ class Remaker(Caller):
         self._until_done(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
 
     def _read(self) -> None:
-        """Ask any node for all of it. The answer may never come, and now and then nobody waits."""
+        """Read the whole stream on any node; go on after the answer, a time-out, or at once."""
         going_on = [self._next]
 
         def go_on() -> None:
@@ -127,7 +125,7 @@ class Remaker(Caller):
         except (NoLeader, NotCaughtUp, NotReady, StreamReplaced, UnknownStream):
             pass
         lives = {value.partition(b".")[0] for value in values}
-        # One more may be there already, of which its sender has not heard.
+        # One more value may be there already, whose receipt has not arrived.
         both = min(len(values), len(wanted))
         if len(lives) > 1 or (self._values is wanted and values[:both] != wanted[:both]):
             self.world.checks.violate("another stream's records", f"{node.id}: {values}")

@@ -1,7 +1,7 @@
-"""A producer of Kafka's that has a name: its transactions are there whole and once, or not at all.
+"""A transactional Kafka producer: its transactions appear whole and once, or not at all.
 
-It does what a front end on the leader does for such a client (`calls/producers.py`): the log hears
-that a transaction begins, and gets all of it at the end.
+It does what the leader's front end does for such a client (`calls/producers.py`): the log is told
+that a transaction begins, and gets all its records at the end.
 """
 
 from __future__ import annotations
@@ -14,12 +14,7 @@ from ....storage.batches.codec import CODEC_KAFKA
 from ....storage.batches.record import Record
 from ...calls.groups import transaction_digest
 from ...errors import ProducerFenced, TransactionEnded
-from ...state.commands import (
-    Command,
-    MarkTransaction,
-    RegisterProducer,
-    Transact,
-)
+from ...state.commands import Command, MarkTransaction, RegisterProducer, Transact
 from ...state.producers import TransactionState
 from ...types import TransactionReceipt
 from ..checks.history import History, Operation, Outcome
@@ -29,7 +24,7 @@ from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, batch_of, is_decided
 from .kafka_bodies import kafka_body, knows_kafka
 
 FENCED_SHARE = 0.1
-"""So often another process takes the producer's name over before a commit."""
+"""The share of transactions in which another process takes over the producer's name."""
 
 Holder: TypeAlias = tuple[int, int]
 
@@ -91,15 +86,13 @@ class Transactor(Caller):
         self._history.operations.append(operation)
         return operation
 
-    # ---- the end of a transaction
-
     def _commit(self, operations: list[Operation], holder: Holder) -> None:
         for operation in operations:
             operation.attempts += 1
         self.call(partial(_command, operations, holder), partial(self._ended, operations, holder))
 
     def _ended(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
-        """After an answer that was lost it commits again, or gives up: that tells what happened."""
+        """Handle a commit's outcome; after a lost answer, commit again or abort to learn it."""
         if isinstance(outcome, TransactionReceipt):
             for operation, receipt in zip(operations, outcome.appends, strict=True):
                 operation.receipt = receipt
@@ -151,6 +144,6 @@ def _command(operations: list[Operation], holder: Holder, node: SimNode) -> Comm
 
 
 def _found(ended: TransactionEnded) -> Outcome:
-    """What became of a transaction that is not open any more."""
+    """Return the outcome of a transaction that has ended."""
     is_committed = ended.facts["state"] == TransactionState.COMMITTED.name
     return Outcome.ACKED if is_committed else Outcome.REFUSED

@@ -1,6 +1,4 @@
-"""Clients that share the records of a stream: they take some, are done with them, fail, give them
-back, need longer than they said, or are never heard of again.
-"""
+"""Workers that share a stream's jobs: they finish, fail, return, overrun or abandon them."""
 
 from __future__ import annotations
 
@@ -9,16 +7,14 @@ from functools import partial
 from random import Random
 from typing import Any
 
-import xxhash
-
 from ....storage.batches.record import Record, encode_records
 from ...errors import ReplicationError
-from ...state.commands import AppendBatch, Command, CreateStream, Transact, WorkJobs
+from ...state.commands import Command, Transact, WorkJobs
 from ...types import DoneJobs, JobsWork, LeasedJobs, Receipt, ReturnedJobs, TakenJobs
 from ..checks.job_model import GROUP, STREAM
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import TIMEOUT_S, Caller, is_decided
+from .callers import TIMEOUT_S, Caller, append_of, is_decided
 
 CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
 KEYS = (None, None, b"p", b"q")
@@ -27,7 +23,7 @@ THINK_S = 0.15
 
 
 class Worker(Caller):
-    """Appends jobs, too."""
+    """A worker, which also appends the jobs."""
 
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)
@@ -35,20 +31,12 @@ class Worker(Caller):
         self._count = 0
 
     def begin(self) -> None:
-        self.call(lambda node: CreateStream(STREAM, CONFIG, node.wall_ms()), self._created)
-
-    def _created(self, outcome: Any) -> None:
-        if isinstance(outcome, tuple):
-            self._next()
-        else:
-            self.later(0.1, self.begin)
+        self.create(STREAM, CONFIG, self._next)
 
     def _next(self) -> None:
         if not self.world.is_healing:
             step = self._append if self.rng.random() < 0.4 else self._take
             self.later(self.rng.expovariate(1 / THINK_S), step)
-
-    # ---- jobs come
 
     def _append(self) -> None:
         self._count += 1
@@ -61,12 +49,7 @@ class Worker(Caller):
         )
 
     def _batch(self, records: list[Record], key: str, node: SimNode) -> Command:
-        body = encode_records(records)
-        digest = xxhash.xxh3_128_digest(body)
-        now = node.wall_ms()
-        return AppendBatch(STREAM, body, len(records), 10, now, None, None, None, key, digest)
-
-    # ---- and are worked at
+        return append_of(STREAM, encode_records(records), 10, node, count=len(records), key=key)
 
     def _take(self) -> None:
         command = self._work(
@@ -97,14 +80,14 @@ class Worker(Caller):
         self._until_done(partial(_same, self._work(done=[leased])), partial(self._done, leased))
 
     def _done(self, leased: LeasedJobs, outcome: Any) -> None:
-        """What a worker was told is done is in the log."""
+        """Check that the jobs whose completion was acknowledged are done in the model."""
         missing = {*leased.offsets} - {*outcome.lost} - self.world.checks.groups.jobs.done
         if missing:
             text = f"{self._member}: {sorted(missing)}, {outcome}"
             self.world.checks.violate("acknowledged but lost", text)
 
     def _keep(self, leased: LeasedJobs) -> None:
-        """Need longer for those that they begin, and finish some of them then."""
+        """Extend the lease, begin some of its jobs, and finish these a little later."""
         some = [offset for offset in leased.offsets if self.rng.random() < 0.7]
         begun = [LeasedJobs(leased.lease, some)]
         command = self._work(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
@@ -126,10 +109,8 @@ class Worker(Caller):
     def _vanish(self, leased: LeasedJobs) -> None:
         self._next()
 
-    # ---- calls
-
     def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
-        """Say it again until somebody has heard it for sure."""
+        """Send a command again and again, until it is acknowledged."""
 
         def ended(outcome: Any) -> None:
             if isinstance(outcome, (TakenJobs, Receipt)):
@@ -155,7 +136,7 @@ class Worker(Caller):
     async def _call_jobs(
         self, node: SimNode, command: WorkJobs, answer: Callable[[Any], None]
     ) -> None:
-        """Have the records read and offered, as a node does."""
+        """Call the node's `Jobs`, which reads and offers the records as in a real node."""
         assert node.process is not None
         work = JobsWork(
             GROUP,

@@ -1,1 +1,1 @@
-"""What goes wrong in a simulated cluster, and when."""
+"""The faults of a simulated cluster."""

@@ -1,4 +1,4 @@
-"""What goes wrong, and when."""
+"""The choice, timing and injection of faults."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ DAY_MS = 86_400_000
 WALL_JUMPS_MS = (-5_000, 5_000, *(days * DAY_MS for days in (-400, -30, -2, 2, 30, 400)))
 ALL_JUMP_SHARE = 0.2
 CLOCKS_TOLD_S = 7.0
-"""After so long all nodes know of a clock that jumped."""
+"""The seconds after which all nodes know of a clock that jumped."""
 
 
 class Faults:
-    """Draws one fault after the other from the mode's table until the world heals."""
+    """A source of faults, drawn one after the other from the mode's table until the world heals."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         self._world = world
@@ -102,7 +102,7 @@ class Faults:
         self._actions[kind](node)
 
     def heal(self) -> None:
-        """End everything that is wrong, and start who is down; who stands still wakes up soon."""
+        """End all faults and start the nodes that are down; paused ones wake up by themselves."""
         self._world.network.heal()
         self._mount()
         for node in self._world.nodes.values():
@@ -123,8 +123,6 @@ class Faults:
 
     def _other(self, node: SimNode) -> str:
         return self._rng.choice([peer for peer in self._world.node_ids if peer != node.id])
-
-    # ---- the network
 
     def _isolate(self, node: SimNode) -> None:
         duration_s = self._some((0.3, 1.0, 3.0, 1.2 * SILENT_LINK_S))
@@ -147,14 +145,12 @@ class Faults:
     def _reset(self, node: SimNode) -> None:
         self._world.network.reset(node.id, self._other(node))
 
-    # ---- processes and machines
-
     def _kill(self, node: SimNode, *, power: bool) -> None:
         node.kill(power=power)
         node.start_after(self._some((0.05, 0.3, 1.0, 3.0)))
 
     def _exchange(self, node: SimNode) -> None:
-        """The machine gets the newer build, or the older one back while another still runs that."""
+        """Upgrade the node's build, or downgrade it while another node still runs the old one."""
         others = {other.level for other in self._world.nodes.values() if other is not node}
         if node.level < NEWEST_LEVEL or FIRST_LEVEL in others:
             node.kill(power=self._rng.random() < 0.3)
@@ -163,7 +159,7 @@ class Faults:
             node.start_after(self._some((0.05, 0.3)))
 
     def _absent(self, node: SimNode) -> None:
-        """Away for so long that the log alone will not do."""
+        """Keep a node down for so long that it needs a snapshot."""
         node.kill(power=self._rng.random() < 0.5)
         node.start_after(self._rng.uniform(2.0, 6.0))
 
@@ -172,7 +168,7 @@ class Faults:
             self._kill(node, power=power)
 
     def _stop_writing(self, node: SimNode) -> None:
-        """Stop the process in the middle of one of the next things it does to its disk."""
+        """Stop the process in the middle of one of its next changes to the disk."""
         node.disk.stop_after = self._rng.choice((0, 1, 2, self._rng.randint(0, 40)))
 
     def _slow_disk(self, node: SimNode) -> None:
@@ -197,7 +193,7 @@ class Faults:
         self._world.scheduler.after(self._some((0.5, 2.0)), ended)
 
     def _disk_short(self, node: SimNode) -> None:
-        """The room left is below the reserve, on one node or on all; maybe far below it."""
+        """Put the free space below the reserve, sometimes far below, on one node or on all."""
         nodes = [node] if self._rng.random() < 0.3 else list(self._world.nodes.values())
         room_bytes = LIMITS.disk_reserve_bytes // self._rng.choice((2, 2, 20))
 
@@ -208,8 +204,6 @@ class Faults:
         for each in nodes:
             each.disk.room_bytes = room_bytes
         self._world.scheduler.after(self._some((2.0, 5.0)), ended)
-
-    # ---- members
 
     def _add(self, node: SimNode) -> None:
         as_voter = self._rng.random() < 0.8
@@ -222,7 +216,7 @@ class Faults:
         self._remove_at(self._world.leader(), node)
 
     def _drain(self, node: SimNode) -> None:
-        """The node leaves leading to others from now on; if it did, it does no more."""
+        """Drain the node, or undrain it if it is drained."""
 
         def turned(old: Config) -> Config:
             member = old.get(node.id)
@@ -231,7 +225,7 @@ class Faults:
         self._change(self._world.leader(), turned)
 
     def _reshape(self, node: SimNode) -> None:
-        """Several are to go at once, by the word of a leader that may soon be none."""
+        """Remove several members at once, through a leader that may soon be deposed."""
         leader = self._leader_or(node)
         if self._rng.random() < 0.5:
             self._isolate(leader)
@@ -244,12 +238,12 @@ class Faults:
         self._change(leader, lambda old: removed(old, node.id))
 
     def _intact(self, config: Config) -> set[str]:
-        """The voters that still have the disks they count with."""
+        """Return the voters that still have the disk id they are listed with."""
         voters, nodes = config.voters(), self._world.nodes
         return {node for node in voters if nodes[node].disk_id == voters[node]}
 
     def _change(self, leader: SimNode | None, plan: Callable[[Config], Config]) -> None:
-        """As long as a majority of the voters there will be have the disks they count with."""
+        """Change the members, unless a removal would leave no majority of intact voters."""
         if leader is None or leader.process is None or self._world.is_healing:
             return
 
@@ -265,14 +259,14 @@ class Faults:
             leader.enter(lambda: None if engine.stopped else _ask(engine, safe))
 
     def _wipe(self, node: SimNode) -> None:
-        """The disk is lost, if that leaves a majority of those who count with theirs."""
+        """Replace the node's disk by an empty one, if that leaves a majority of intact voters."""
         if self._may_lose(node):
             node.kill(power=True)
             node.new_disk(self._world.seed)
             node.start_after(self._some((0.3, 1.0, 3.0)))
 
     def _unmount(self, keeper: SimNode) -> None:
-        """A majority, or all but one, come back with empty disks, and get their own ones later."""
+        """Restart a majority, or all but `keeper`, on empty disks; mount their own ones later."""
         nodes = self._world.nodes.values()
         if keeper.process is None or not keeper.process.core.applied_index():
             return  # it may not know of the cluster yet, and then nobody would
@@ -305,7 +299,7 @@ class Faults:
         return is_sure and len(intact) > len(config.voters()) // 2
 
     def _rot_folder(self, strike: Callable[[SimNode], None], node: SimNode) -> None:
-        """Bits rot on a machine that is down for a while."""
+        """Stop a follower for a while, and let bits in its folder rot meanwhile."""
         if node.is_leader:
             node = self._world.nodes[self._other(node)]
         if self._may_lose(node):
@@ -317,8 +311,6 @@ class Faults:
         if self._may_lose(node):
             self.folder_rot.strike_checkpoint(node)
 
-    # ---- not faults, but inconvenient
-
     def _transfer(self, node: SimNode) -> None:
         leader = self._leader_or(node)
         if leader.process is not None:
@@ -326,7 +318,7 @@ class Faults:
             leader.enter(lambda: None if engine.stopped else ignore(engine.hand_over(target)))
 
     def _wall_jump(self, node: SimNode) -> None:
-        """One wall clock at a time is wrong; now and then all jump together."""
+        """Make one node's wall clock wrong, at most one at a time; or make all jump together."""
         world, jump_ms = self._world, self._rng.choice(WALL_JUMPS_MS)
         wrong = [each for each in world.nodes.values() if each.wall_offset_ms]
         jump_together = self._rng.random() < ALL_JUMP_SHARE
@@ -341,6 +333,6 @@ class Faults:
 
 
 def _ask(engine: Engine, plan: Callable[[Config], Config]) -> None:
-    """Propose a change of members, unless it cannot be."""
+    """Propose a change of members, unless it conflicts with the present ones."""
     with suppress(MembershipConflict):
         engine.change_members(plan(engine.core.members.newest))

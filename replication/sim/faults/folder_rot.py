@@ -1,8 +1,8 @@
-"""Bits that rot in what a node knows itself by: its log, its checkpoint, its marks.
+"""Bit rot in a node's own files: its write-ahead log, its checkpoint, its marks.
 
-A node cannot mend these from what others hold byte for byte: it has to notice, and either take what
-it has in memory, or come back as one with an empty disk. Where rot cannot be told from a torn
-write, at the very end of the log, nothing is struck.
+No other node has these byte for byte, so they cannot be repaired by a copy. The node has to notice,
+and either rewrite them from memory or come back with an empty disk. The very end of the log is
+spared: rot there cannot be told from a torn write.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ CHECKPOINT = f"{DATA}/checkpoint"
 class StruckFolder:
     node: SimNode
     life: int
-    """Number of the newest process that began before the damage."""
+    """The number of the newest process that began before the damage."""
 
 
 class FolderRot:
@@ -36,7 +36,7 @@ class FolderRot:
         self._struck: list[StruckFolder] = []
 
     def endangered(self) -> set[str]:
-        """The nodes that may still find out what they have lost."""
+        """Return the nodes that may still discover that they have lost data."""
         self._struck = [each for each in self._struck if not _has_recovered(each)]
         return {each.node.id for each in self._struck}
 
@@ -75,12 +75,12 @@ class FolderRot:
 
 
 def _has_recovered(struck: StruckFolder) -> bool:
-    """Has a start that came to its end read the folder since?"""
+    """Tell whether the node has completed a start, and so read its folder, since the damage."""
     return struck.node.process is not None and struck.node.life > struck.life
 
 
 def _known_durable_bytes(node: SimNode, path: str, file: FileNode) -> int:
-    """How much of the newest log file a later frame calls durable."""
+    """Return the length of the newest log file that a later frame calls durable."""
     disk = node.disk.synced_only(without="streams")
     opened = disk.open(path)
     reader = WalFrameReader(opened, read_seed(opened), position=0)

@@ -1,12 +1,12 @@
-"""A disk that shows what was there once: old, valid, and less than it has called durable since.
+"""Faults that bring back stale data: old, valid, and less than the disk has called durable since.
 
-A sector that was never written, a file or a checkpoint of yesterday, a machine put back to a copy
-of itself. No checksum tells; the node has to find out, or to live with it.
+Examples are a lost sector write, yesterday's file or checkpoint, and a machine restored from its
+own copy. No checksum shows them; the node has to find out, or to live with it.
 
-Only one machine of a cluster has such a disk. What cannot be survived is left out: where a node
-forgets entries that only one other of three has, or a vote that it has given, those who know less
-may elect a leader. So a majority of others has to have all that it forgets, and its term and vote
-are the same as then.
+Only one machine of a cluster has such a disk, and faults that Raft cannot survive are left out. If
+a node forgets a vote, or entries that only one other of three has, nodes that know less may elect a
+leader. So a majority of others must have all that it forgets, and its term and vote must not have
+changed.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Restore = Callable[[SimNode, SimDisk], None]
 
 @dataclass(frozen=True, slots=True)
 class Memory:
-    """What was durable on a node once, and what it had promised by then."""
+    """A node's durable disk contents at some moment, with its term and vote then."""
 
     disk: SimDisk
     term: int
@@ -43,18 +43,16 @@ class OldBytes:
     def __init__(
         self, world: Cluster, rng: Random, rot: Rot, *, may_lose: Callable[[SimNode], bool]
     ) -> None:
-        """`may_lose`: would the cluster go on if the node came back with nothing?"""
+        """Choose the node; `may_lose` tells whether the cluster survives losing a node's data."""
         self._world = world
         self._rng = rng
         self._rot = rot
         self._may_lose = may_lose
         self._node = world.nodes[rng.choice(world.node_ids)]
-        """The one with the bad disk."""
+        """The one node with such a disk."""
 
     def bring_back(self, kind: str, node: SimNode) -> None:
-        """Remember what is on the disk, and put some of it back a little later; whichever `node` is
-        to have the fault.
-        """
+        """Remember the chosen node's disk, and put part of it back later; `node` is ignored."""
         if self._node.process is None:
             return
         wal = self._node.process.core.journal.wal
@@ -64,7 +62,7 @@ class OldBytes:
             self._world.scheduler.after(delay_s, partial(self._put_back, kind, memory))
 
     def _put_back(self, kind: str, memory: Memory, attempts: int = ATTEMPTS) -> None:
-        """As soon as it can be survived, if that is soon."""
+        """Put the old bytes back as soon as that can be survived, within `attempts`."""
         node = self._node
         if self._world.is_healing or not attempts:
             return
@@ -86,7 +84,7 @@ class OldBytes:
         node.start_after(self._rng.uniform(0.1, 1.0))
 
     def _may_forget(self, memory: Memory) -> bool:
-        """Would a majority without this node have all that it has, and are its promises kept?"""
+        """Tell whether a majority of others has the node's whole log, and its vote is unchanged."""
         process = self._node.process
         if process is None:
             return False
@@ -101,7 +99,7 @@ class OldBytes:
         return is_held and (memory.term, memory.vote) == (wal.term, wal.vote)
 
     def _file(self, node: SimNode, old: SimDisk) -> None:
-        """One file of a stream, if it was there."""
+        """Put back one stream file that still exists."""
         files = [path for path, _ in old.files_below(f"{DATA}/streams")]
         kept = [path for path in files if node.disk.find_file(path) is not None]
         if kept:
@@ -110,7 +108,7 @@ class OldBytes:
             self._changed(node, path, 0)
 
     def _sector(self, node: SimNode, old: SimDisk) -> None:
-        """One sector that was written since."""
+        """Put back one sector that was written since."""
         found = []
         for path, file in node.disk.files_below(DATA):
             then = old.find_file(path)

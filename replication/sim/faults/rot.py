@@ -1,7 +1,7 @@
-"""Bits that rot on simulated disks: in segments, also of nodes that are down, and in their indexes.
+"""Bit rot in streams' segments and offset indexes, also on nodes that are down.
 
-Each byte stays right on a majority of the nodes, and so does all around it: what a node has lost
-another one still has. All must be right again in the end, without anybody's help.
+Each byte, and all around it, stays right on a majority, so another node has whatever one has lost.
+In the end all must be repaired without an operator.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ from ..world.machine import DATA
 from ..world.node import SimNode
 
 APART_BYTES = 16 << 10
-"""So far apart are the bytes that rot on two nodes, at least: no batch is larger here."""
+"""The least distance between bytes that rot on two nodes: no batch is larger here."""
 RUN_BYTES_MAX = 2_000
 
 
 @dataclass(frozen=True, slots=True)
 class Struck:
-    """Where a segment of one node was garbled."""
+    """A place where a segment of one node was garbled."""
 
     node: SimNode
     path: str
     position: int
 
     def is_rotten(self, *, synced_too: bool) -> bool:
-        """Is there still damage in this file, or may a power loss bring it back?"""
+        """Tell whether the file is damaged, with `synced_too` also as a power loss leaves it."""
         file = self.node.disk.find_file(self.path)
         if file is None:
             return False
@@ -40,9 +40,7 @@ class Struck:
         return not (_is_sound(now) and (_is_sound(synced) or not synced_too))
 
     def is_wanted(self) -> bool:
-        """Does the node's process still need the segment? A stream that was deleted and a segment
-        that was trimmed away leave their files for a while.
-        """
+        """Tell whether the segment is in use: deleted and trimmed ones keep their files a while."""
         process = self.node.process
         if process is None:
             return True
@@ -53,9 +51,10 @@ class Struck:
         return files.generation_at(stream_id, segment.base_offset) == segment.generation
 
     def is_near(self, path: str, position: int) -> bool:
-        """Could the bytes there be needed to mend these? Compaction makes others of them."""
+        """Tell whether the bytes at that place could be needed to repair these."""
         if self.path == path:
             return abs(self.position - position) < APART_BYTES
+        # Compaction moves bytes between the files of a stream.
         is_same_stream = self.path.rpartition("/")[0] == path.rpartition("/")[0]
         return is_same_stream and generation_of(self.path) + generation_of(path) > 0
 
@@ -81,7 +80,7 @@ class Rot:
         self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
 
     def watch(self, node: SimNode, path: str, position: int) -> None:
-        """Leave what the others have of this place as it is, as long as it is rotten here."""
+        """Keep rot away from this place on the other nodes, as long as it is damaged here."""
         self._struck.append(Struck(node, path, position))
 
     def strike_index(self, node: SimNode) -> None:
@@ -95,9 +94,9 @@ class Rot:
         return not any(self.describe())
 
     def describe(self) -> Iterator[str]:
-        """Say which segments are still rotten: also those whose nodes have filled up what was lost,
-        and were started again since. Then only the scrub finds them.
-        """
+        """Yield a line for each segment in use that is still damaged."""
+        # All files, not only those struck: a node that has filled a short one with zeros and was
+        # restarted since finds the damage only by the scrub.
         for node in self._world.nodes.values():
             for path, _ in node.disk.files_below(f"{DATA}/streams"):
                 each = Struck(node, path, 0)
@@ -114,7 +113,7 @@ class Rot:
 
 
 def noise(rng: Random, count: int) -> bytes:
-    """What to flip: one bit of a single byte, or every byte."""
+    """Return an XOR pattern of `count` bytes: one bit of a single byte, or every byte changed."""
     if count == 1:
         return bytes([1 << rng.randrange(8)])
     return bytes(rng.randrange(1, 256) for _ in range(count))

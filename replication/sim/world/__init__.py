@@ -1,1 +1,1 @@
-"""The simulated machine room: clock, disks, network, and the nodes in it."""
+"""The simulated world: clocks, disks, the network, and the nodes."""

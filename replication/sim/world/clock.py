@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 CALL_S = 50e-6
-"""Reading a clock takes this long: pysyncobj polls it in loops that wait for time to pass."""
+"""The seconds that reading a clock takes: pysyncobj polls it in loops that wait for time."""
 BUSY_S_MAX = 0.2
-"""So much time may pass by reading alone; a node that reads on is busy with nothing."""
+"""The most seconds that may pass by reading the clock alone; beyond that a node is spinning."""
 
 
 class NodeClock:
@@ -19,8 +19,7 @@ class NodeClock:
     def read(self, virtual_s: float) -> float:
         """Return this machine's time at `virtual_s`; every reading is later than the last.
 
-        Raises:
-            RuntimeError: The node goes round and round.
+        Raises RuntimeError if the node spins.
         """
         time = self._offset_s + self._rate * virtual_s
         later = self._last + CALL_S

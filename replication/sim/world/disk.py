@@ -1,9 +1,8 @@
 """A disk that can lose power, tear writes, fail and run full: a `storage.filesystem.FileSystem`.
 
-- What was written is read back at once, and survives the end of the process that wrote it.
-- A power loss keeps what was synced. Of what was written since it keeps a first part, torn at any
-  byte, or any of the 4 KiB pages. Of the names created, renamed and removed in a folder since that
-  was synced it keeps none, all, the first ones, or any of them.
+- Written bytes can be read at once, and survive the end of the process that wrote them.
+- A power loss keeps what was synced. Of later writes it keeps a prefix, torn at any byte, or any of
+  the 4 KiB pages. Of a folder's unsynced changes of names it keeps none, all, a prefix, or any.
 - `stop_after` stops the process between two changes, or in the middle of a write.
 - `fail_after` makes one change fail: EIO, after which the bytes of a failed fsync may be gone while
   they can still be read (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX
@@ -26,7 +25,7 @@ ROOM_BYTES = 1 << 40
 
 
 class Stopped(BaseException):
-    """The process ended in the middle of what it was doing to the disk."""
+    """The process ended in the middle of a change to the disk."""
 
 
 class SimDisk:
@@ -34,27 +33,25 @@ class SimDisk:
 
     def __init__(self, rng: Random) -> None:
         self.is_usable = False
-        """Set while a job or a recovery runs: the event loop must never touch the disk."""
+        """True while a job or a recovery runs: the event loop must never touch the disk."""
         self.changes = 0
-        """Changes made so far: writes, syncs, names."""
+        """The number of changes made so far: writes, syncs, names."""
         self.failures: list[OSError] = []
-        """Errors injected into the process that runs now."""
+        """The errors injected into the running process."""
         self.stop_after: int | None = None
         self.fail_after: int | None = None
         self.failure_errno = errno.EIO
         self.loses_on_failure = False
         self.is_full = False
-        """Writes fail."""
+        """True while writes fail with ENOSPC."""
         self.room_bytes = ROOM_BYTES
-        """What the disk says is left."""
+        """The free space that the disk reports, in bytes."""
         self._rng = rng
         self._root = FolderNode()
         self._locked: set[str] = set()
 
-    # ---- what happens to it
-
     def end_process(self) -> None:
-        """The process that used the disk is gone; its locks are free, its writes stay."""
+        """End the process that used the disk: its locks are free, its writes stay."""
         self._locked.clear()
         self.failures.clear()
         self.stop_after = self.fail_after = None
@@ -74,7 +71,7 @@ class SimDisk:
         return disk
 
     def changing(self, path: str, *, takes_space: bool = False) -> None:
-        """Called before each change; raises what the scenario wants to go wrong here."""
+        """Count a change that is about to be made, and raise the fault that is due, if any."""
         self.touching()
         self.changes += 1
         if self.stop_after is not None:
@@ -98,10 +95,8 @@ class SimDisk:
         return failure
 
     def cut_short(self, size: int) -> int:
-        """Return how many of `size` bytes a write that did not return has written."""
+        """Draw how many of `size` bytes an interrupted write has written."""
         return self._rng.choice((0, size, self._rng.randint(0, size)))
-
-    # ---- FileSystem
 
     def open(self, path: str, *, create: bool = False) -> File:
         self.touching()
@@ -144,7 +139,7 @@ class SimDisk:
         self.changing(target)
         if folder is target_folder:
             folder.change({target_name: found, name: None})
-        else:  # of which a power loss may keep both, or neither
+        else:  # two changes: a power loss may keep both names, or neither
             target_folder.change({target_name: found})
             folder.change({name: None})
 
@@ -185,10 +180,8 @@ class SimDisk:
     def disk_bytes(self, path: str) -> int:
         return ROOM_BYTES
 
-    # ---- what is not done by the process
-
     def put_back(self, path: str, old: SimDisk) -> None:
-        """What is at `path` is as it was on `old`, if there was something."""
+        """Replace `path` by its durable state on the disk `old`, if it existed there."""
         found = old._find(path)
         if found is not None:
             folder, name = self._folder_of(path)
@@ -199,14 +192,12 @@ class SimDisk:
         return found if isinstance(found, FileNode) else None
 
     def files_below(self, path: str) -> list[tuple[str, FileNode]]:
-        """All files in a folder and its folders, in order."""
+        """Return all files under `path` with their paths, sorted."""
         found = self._find(path)
         if isinstance(found, FileNode):
             return [(path, found)]
         names = sorted(found.names) if found is not None else []
         return [each for name in names for each in self.files_below(f"{path}/{name}")]
-
-    # ---- paths
 
     def _find(self, path: str) -> FileNode | FolderNode | None:
         node: FileNode | FolderNode | None = self._root

@@ -1,4 +1,4 @@
-"""An asyncio event loop in virtual time: what awaits runs in the simulator as it is."""
+"""An asyncio event loop in virtual time, so that the product's coroutines run unchanged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Ts = TypeVarTuple("Ts")
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """That of one process. It has timers, futures and tasks; there are no sockets and threads."""
+    """The event loop of one process, with timers, futures and tasks but no sockets or threads."""
 
     def __init__(self, runtime: SimRuntime) -> None:
         super().__init__()
@@ -45,10 +45,10 @@ class SimLoop(asyncio.BaseEventLoop):
         return handle
 
     def _timer_handle_cancelled(self, handle: TimerHandle) -> None:
-        """It is passed over when its time comes."""
+        """Do nothing: a cancelled timer is skipped when its time comes."""
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Do some work, unless the process ends before. What it raises ends the simulation."""
+        """Run a coroutine until it or the process ends; an exception in it ends the simulation."""
         task = self.create_task(work)
         task._log_destroy_pending = False  # type: ignore[attr-defined]
         self._works[task] = None
@@ -62,7 +62,7 @@ class SimLoop(asyncio.BaseEventLoop):
         raise context.get("exception") or RuntimeError(context["message"])
 
     def kill(self) -> None:
-        """The process ends: who awaits never hears an answer."""
+        """Close all coroutines, as the end of the process does: none gets an answer."""
         for task in self._works:
             work = task.get_coro()
             assert isinstance(work, Coroutine)

@@ -1,4 +1,4 @@
-"""Files and folders of a simulated disk: what is read now, what a power loss may leave of it."""
+"""Files and folders of a simulated disk: their contents now, and what a power loss leaves."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ PAGE_BYTES = 4096
 
 Names: TypeAlias = "dict[str, FileNode | FolderNode]"
 Change: TypeAlias = "dict[str, FileNode | FolderNode | None]"
-"""Names that come, or go (None), at once."""
+"""One atomic change of a folder: the names that appear, or go (None)."""
 
 
 class FileNode:
@@ -18,10 +18,10 @@ class FileNode:
     def __init__(self, synced: bytes | bytearray = b"") -> None:
         self.size = len(synced)
         self._bytes = bytearray(synced)
-        """What is read; may be longer than the file, with zeros behind its end."""
+        """The contents as reads see them; may be longer than the file, padded with zeros."""
         self._synced = bytearray(synced)
         self._unsynced: list[tuple[int, bytes | None]] = []
-        """(position, bytes) of each write since, (size, None) of each truncation."""
+        """(position, bytes) of each unsynced write, (size, None) of each unsynced truncation."""
         self._is_mapped = False
 
     def read(self, position: int, length: int) -> bytes:
@@ -52,7 +52,7 @@ class FileNode:
         self._unsynced.clear()
 
     def lose_unsynced(self) -> None:
-        """What was written since the last sync can be read, but no sync will ever write it."""
+        """Drop the unsynced writes as a failed fsync does: they stay readable, never durable."""
         self._unsynced.clear()
 
     def map(self, length: int) -> memoryview:
@@ -62,14 +62,14 @@ class FileNode:
 
     @property
     def still_size(self) -> int:
-        """So many bytes from the beginning are durable, and nothing waits to be written to them."""
+        """The length of the prefix that is durable and has no unsynced write."""
         changed = [position for position, _ in self._unsynced]
         return min([len(self._synced), self.size, *changed])
 
     def rot(self, position: int, mask: bytes) -> None:
-        """Flip durable bytes, as far as nothing waits to be written to them.
+        """XOR durable bytes with `mask`, up to `still_size`.
 
-        Nobody did it: neither a power loss nor a sync brings them back.
+        This is no write: neither a power loss nor a sync undoes it.
         """
         end = min(position + len(mask), self.still_size)
         for at, flips in zip(range(position, end), mask, strict=False):
@@ -77,7 +77,7 @@ class FileNode:
             self._synced[at] ^= flips
 
     def contents(self) -> tuple[bytes, bytes]:
-        """What is read, and what was synced."""
+        """Return the contents as reads see them, and as they were synced."""
         return self.read(0, self.size), bytes(self._synced)
 
     def _reserve(self, size: int) -> None:
@@ -101,7 +101,7 @@ class FileNode:
         return FileNode(self._some_pages(rng))
 
     def _first_part(self, rng: Random) -> bytearray:
-        """The first of the unsynced writes, the last of those torn."""
+        """Return the contents after a prefix of the unsynced writes, the last of them torn."""
         kept = bytearray(self._synced)
         count = rng.randint(0, len(self._unsynced))
         for change in self._unsynced[:count]:
@@ -113,7 +113,7 @@ class FileNode:
         return kept
 
     def _some_pages(self, rng: Random) -> bytearray:
-        """Any of the pages written to, one of them half; the file as long as any write made it."""
+        """Return the contents with a random subset of the dirty pages, some of them torn."""
         ends = [position + len(data or b"") for position, data in self._unsynced]
         size = max(rng.choice([len(self._synced), self.size, *ends]), len(self._synced))
         kept = self._synced + bytes(size - len(self._synced))
@@ -153,7 +153,7 @@ class FolderNode:
         self._unsynced.clear()
 
     def put_back(self, name: str, node: FileNode | FolderNode) -> None:
-        """Something durable is there in the place of what was; nobody did it."""
+        """Replace the entry `name` durably, behind the back of any process."""
         self.names[name] = self._synced[name] = node
         self._unsynced = [change for change in self._unsynced if name not in change]
 

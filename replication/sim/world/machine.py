@@ -1,4 +1,4 @@
-"""A machine's disks, and what is done with them while no process runs there."""
+"""A machine's disks, and the operations on them while no process runs there."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ class Machine:
         self.process: Process | None = None
         self.disks = 0
         self.disk_id = ""
-        """Of its data folder."""
+        """The disk id of its data folder."""
         self.disk: SimDisk
         self._unmounted: SimDisk | None = None
-        """The disk with its data, while an empty one is in its place."""
+        """The disk with the node's data, while an empty one is in its place."""
         self._index_folder = f"{world.scratch}/{node_id}"
-        """On a real disk. The only fault that reaches it is a power loss, which takes all of it."""
+        """The folder of secondary indexes, on the real disk; a power loss takes all of it."""
         self._world = world
         self.new_disk(world.seed)
 
     def new_disk(self, seed: int) -> None:
-        """Everything on the disk is lost; no process runs."""
+        """Replace the disk by an empty one, and lose the secondary indexes."""
         assert self.process is None
         self.disks += 1
         self.disk_id = ""
@@ -37,12 +37,12 @@ class Machine:
         self.disk = SimDisk(Random(f"disk {self.id} {self.disks} {seed}"))
 
     def empty_disk(self) -> None:
-        """Nothing is left of the data; the indexes are. No process runs."""
+        """Lose the data, but keep the secondary indexes."""
         assert self.process is None
         self.disk = SimDisk(Random(f"disk {self.id} emptied {self._world.seed}"))
 
     def restore(self, copy: SimDisk, cluster_id: str) -> None:
-        """Begin another cluster with a copy of some disk of this machine. No process runs."""
+        """Begin another cluster from a copy of one of this machine's disks."""
         self.new_disk(self._world.seed)
         self.disk, copy.is_usable = copy, True
         cluster = {node: (node, 0) for node in self._world.initial_members}
@@ -50,13 +50,13 @@ class Machine:
         copy.is_usable = False
 
     def unmount(self) -> None:
-        """Put an empty disk in the place of this one, until `mount`; no process runs."""
+        """Put an empty disk in place of this one, until `mount`."""
         unmounted = self._unmounted or self.disk
         self.new_disk(self._world.seed)
         self._unmounted = unmounted
 
     def mount(self) -> None:
-        """The disk with the data is back; what was written meanwhile is gone. No process runs."""
+        """Bring back the disk with the data; all that was written meanwhile is gone."""
         assert self.process is None
         if self._unmounted is not None:
             self.disk, self._unmounted = self._unmounted, None

@@ -1,10 +1,10 @@
 """Connections between simulated nodes, as `peers.Peers` makes them.
 
-Every node dials every other member that it knows and speaks only on the connection it dialled; who
-hears a stranger turns it away. A connection delivers in order. It breaks when a process at its end
-dies, by a reset, or when a cut lasts longer than TCP waits; what was under way is lost then, or
-still arrives until the next connection of that sender is there. A cut in one direction holds that
-direction's messages back. Every message is encoded and decoded: nothing is shared by reference.
+Every node dials every other member that it knows, speaks only on the connection it dialled, and
+turns strangers away. A connection delivers in order. It breaks when a process at either end dies,
+by a reset, or when a cut lasts longer than TCP waits; messages under way are then lost, or still
+arrive until that sender's next connection is up. A cut in one direction holds that direction's
+messages back. Every message is encoded and decoded: nothing is shared by reference.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from .scheduler import Scheduler, Step, Trace
 
 SILENT_LINK_S = SILENT_LINK_MS / 1000
 LATE_SHARE = 0.005
-"""So many messages take up to `LATE_S` longer."""
+"""The share of messages that take up to `LATE_S` longer."""
 LATE_S = 0.2
 
 
@@ -41,17 +41,17 @@ class Endpoint(Protocol):
 
     id: str
     life: int
-    """Counts the processes that ran here."""
+    """The number of processes started on this machine."""
     level: int
     """The newest feature level that its build knows."""
 
     @property
     def inbox(self) -> Inbox | None:
-        """None while no process runs."""
+        """The receiver of messages; None while no process runs."""
 
     @property
     def members(self) -> Members:
-        """Of the process that runs."""
+        """The members as the running process knows them."""
 
     def enter(self, step: Step) -> None: ...
 
@@ -80,7 +80,6 @@ class Network:
         delay_s: float,
         delay_s_min: float,
     ) -> None:
-        self.messages = 0
         self._scheduler = scheduler
         self._trace = trace
         self._rng = rng
@@ -91,21 +90,19 @@ class Network:
         self._inbound: dict[tuple[str, str], Connection] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
         self._guests: set[tuple[str, str]] = set()
-        """(host, guest): not a member as the host sees it, and yet to be answered."""
-
-    # ---- what nodes do
+        """(host, guest) pairs: the host answers the guest, although it lists no such member."""
 
     def add(self, node: Endpoint) -> None:
         self._nodes[node.id] = node
 
     def dial_all(self, source: Endpoint) -> None:
-        """A process has started: dial all members."""
+        """Dial all members, for a process that has just started."""
         self._guests = {pair for pair in self._guests if pair[0] != source.id}
         for peer in self._wanted(source):
             self._dial_after(source, source.life, peer, 0.0)
 
     def follow(self, source: Endpoint) -> None:
-        """The members have changed: dial those who came, leave those who went."""
+        """Dial new members and disconnect from former ones, after a change of members."""
         self._guests = {pair for pair in self._guests if pair[0] != source.id}
         wanted = self._wanted(source)
         for peer in self._nodes:
@@ -140,8 +137,6 @@ class Network:
         for pair in [pair for pair in self._inbound if pair[0] == node.id]:
             del self._inbound[pair]
 
-    # ---- what happens to it
-
     def cut(self, source: str, target: str, duration_s: float) -> None:
         """Hold back everything on the way from `source` to `target`."""
         until = self._scheduler.now + duration_s
@@ -160,8 +155,6 @@ class Network:
 
     def heal(self) -> None:
         self._cut_until.clear()
-
-    # ---- connections
 
     def _is_cut(self, source: str, target: str) -> bool:
         return self._cut_until.get((source, target), 0.0) > self._scheduler.now
@@ -212,7 +205,7 @@ class Network:
         self._outbound.pop((connection.source.id, connection.target.id), None)
 
     def _break(self, connection: Connection) -> None:
-        """The dialler finds that its connection is broken, and dials again."""
+        """Break a connection; its dialler notices, and dials again."""
         source, peer = connection.source, connection.target.id
         if not connection.is_open:
             return
@@ -224,7 +217,6 @@ class Network:
             self._dial_after(source, source.life, peer, self._rng.uniform(*pause_s))
 
     def _send(self, connection: Connection, message: Message) -> None:
-        self.messages += 1
         frame = encode_frame(message)
         connection.under_way.append(frame)
         self._trace.add_digest(connection.sending, frame[0], partial(_brief, message))
@@ -275,7 +267,7 @@ class Network:
 
 
 def _brief(message: Message) -> str:
-    """A message in a few words."""
+    """Return a message in a few words, for the trace."""
     if isinstance(message, AppendEntries):
         entries = message.entries
         count = f"{len(entries)} entries" if isinstance(entries, list) else "entries"

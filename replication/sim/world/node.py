@@ -1,4 +1,4 @@
-"""One machine: a disk, a clock, and the process that runs there, composed as `Replica` does."""
+"""One node: a disk, a clock, and the process that runs there, composed as `Replica` does."""
 
 from __future__ import annotations
 
@@ -39,16 +39,14 @@ class SimNode(Machine):
         self.level = NEWEST_LEVEL
         """The newest feature level that the build on this machine knows."""
         self.starts_at: float | None = None
-        """When it will be started again, if it is down."""
+        """The time when the node will be started again, if it is down."""
         self.wall_offset_ms = 0
         self.disk_slow_s = 0.0
         self._clock = clock
         self._limits = replace(LIMITS, scrub_bytes_per_s=world.mode.scrub_bytes_per_s)
         self._paused_until = 0.0
         self._held: list[Step] = []
-        """What is to be done as soon as the process runs on."""
-
-    # ---- the process's life
+        """The steps that wait for the paused process to run on."""
 
     @property
     def inbox(self) -> Inbox | None:
@@ -68,9 +66,7 @@ class SimNode(Machine):
         return self.process is not None and self.process.core.is_leader
 
     def start(self) -> None:
-        """Recover and take part; a disk that stops the process in the middle makes another start
-        necessary.
-        """
+        """Recover and join the cluster; start again later if a disk fault interrupts that."""
         if self.process is not None:
             return
         self.starts_at = None
@@ -168,18 +164,18 @@ class SimNode(Machine):
         return Process(recovered, runtime, engine, self._limits)
 
     def _reopen(self, life: int) -> None:
-        """A snapshot was fetched: recover from it, as after a restart."""
+        """Restart from a snapshot that was fetched."""
         if self.process is not None and self.life == life:
             world = self._world
             world.trace.add(f"{self.id} opens a snapshot")
             self._end(power=False)
             if "kill_writing" in world.mode.faults and not world.is_healing:
-                # Few steps, once in a while: a stop just then has to be aimed at.
+                # Installing is short and rare: random stops would hardly ever hit it.
                 self.disk.stop_after = world.rng.choice((None, world.rng.randint(0, 30)))
             self.start()
 
     def kill(self, *, power: bool) -> None:
-        """End the process at once; with `power`, the machine."""
+        """End the process at once; with `power`, as a power loss of the machine."""
         if self.process is not None:
             self._world.trace.add(f"{self.id} {'loses power' if power else 'is killed'}")
             self._end(power=power)
@@ -198,7 +194,7 @@ class SimNode(Machine):
             self.disk.end_process()
 
     def stop(self) -> None:
-        """End in order: hand leadership over, take a checkpoint, close."""
+        """Shut down cleanly: hand leadership over, take a checkpoint, close."""
         process = self.process
         if process is None or process.is_stopping:
             return
@@ -231,34 +227,30 @@ class SimNode(Machine):
         self.start_after(0.5)
 
     def pause(self, duration_s: float) -> None:
-        """The process stands still: nothing of it runs."""
+        """Freeze the process for `duration_s`, as SIGSTOP would."""
         self._world.trace.add(f"{self.id} stands still for {duration_s:.3f} s")
         self._paused_until = max(self._paused_until, self._world.scheduler.now + duration_s)
         self._world.scheduler.at(self._paused_until, self._wake)
 
-    def resume(self) -> None:
-        self._paused_until = 0.0
-        self._wake()
-
     def _wake(self) -> None:
-        """What came meanwhile happens now, in its order."""
+        """Run the steps held during a pause, in order, if the pause is over."""
         if self._world.scheduler.now >= self._paused_until:
             held, self._held = self._held, []
             for step in held:
                 step()
 
     def set_disk_slow(self, delay_s: float) -> None:
-        """Every job on the disk takes this much longer from now on."""
+        """Make every disk job take `delay_s` longer from now on."""
         self.disk_slow_s = delay_s
         if self.process is not None:
             self.process.runtime.disk_slow_s = delay_s
 
     def _own_ms(self) -> int:
-        """This machine's wall clock."""
+        """Return this machine's wall clock, in ms."""
         return self._world.wall_ms() + self.wall_offset_ms
 
     def wall_ms(self) -> int:
-        """What the process stamps a command with."""
+        """Return the timestamp that the process gives a command, in ms."""
         assert self.process is not None
         stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
         # The only voter leads at once, and knows only its own clock until it hears of the others.
@@ -266,10 +258,8 @@ class SimNode(Machine):
             self._world.checks.stamped(self.id, stamp_ms)
         return stamp_ms
 
-    # ---- what the runtime asks
-
     def enter(self, step: Step, life: int | None = None) -> None:
-        """Run `step` as the process that runs now, or as that of `life` if it is the same."""
+        """Run `step` inside the running process; with `life`, only if it is still that one."""
         process, world = self.process, self._world
         if process is None or (life is not None and life != self.life):
             return
@@ -304,7 +294,7 @@ class SimNode(Machine):
             self._world.checks.violate("serves after a disk error", f"{self.id}: {error!r}")
 
     def _failed(self, error: BaseException) -> None:
-        """The engine says that the node must die."""
+        """End the process after a fatal error of the engine, and schedule a restart."""
         is_explained = isinstance(error, (OSError, Poisoned)) and bool(self.disk.failures)
         if not is_explained:
             self._world.checks.violate("a node died", f"{self.id}: {error!r}")
@@ -317,10 +307,8 @@ class SimNode(Machine):
             self._world.checks.violate("speaks after its end", f"{self.id}: {message!r}")
         self._world.network.emit(self, peer, message)
 
-    # ---- what the front end asks
-
     def submit(self, command: Command, settle: Callable[[Any], None]) -> None:
-        """Propose `command`; `settle` hears of its fate."""
+        """Propose `command`; `settle` gets its outcome."""
         process, life = self.process, self.life
         assert process is not None
 
@@ -340,7 +328,7 @@ class SimNode(Machine):
             settled(refusal)
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
-        """Have the process that runs now do work that awaits; it may end before that is done."""
+        """Run a coroutine in the running process, which may end before it is done."""
         assert self.process is not None
         self.process.loop.run(work)
 
@@ -350,4 +338,4 @@ class SimNode(Machine):
 
 
 def ignore(accepted: bool) -> None:
-    """Take an answer that does not matter: whether leadership can be handed over."""
+    """Discard whether a hand-over was accepted, so that a step returns None."""

@@ -1,4 +1,4 @@
-"""What one life of a simulated node consists of."""
+"""The parts of one process of a simulated node."""
 
 from __future__ import annotations
 
@@ -33,6 +33,6 @@ class Process:
         self.jobs.attach(engine)
 
     def close(self) -> None:
-        """Nothing goes on: what awaits never hears an answer."""
+        """Close the event loop and the secondary indexes; no coroutine gets an answer."""
         self.loop.kill()
         self.recovered.index_files.close()

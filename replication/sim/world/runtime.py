@@ -18,24 +18,24 @@ from .scheduler import Scheduler, Step
 T = TypeVar("T")
 
 TIMER_LATE_S = 0.001
-"""Timers fire up to this much late."""
+"""The most seconds by which a timer fires late."""
 QUICK_SHARE = 0.5
-"""How often the loop waits for a quick job, and how often that ends in time."""
+"""The chance that the loop waits for a quick job, and the chance that this ends in time."""
 
 
 class Host(Protocol):
-    """Where the process runs."""
+    """The node on which a process runs."""
 
     life: int
 
     def enter(self, step: Step, life: int) -> None:
-        """Run `step` as the process of that life, unless it is gone; later, while it is paused."""
+        """Run `step` in the process of that `life`, unless it is gone; later if it is paused."""
 
     def stopped_writing(self) -> None:
-        """The disk stopped the process in the middle of a job."""
+        """End the process, which the disk stopped in the middle of a job."""
 
     def job_failed(self, error: BaseException) -> None:
-        """The loop has been told that a job raised this."""
+        """Judge an error that a job raised, after the loop was told of it."""
 
 
 class SimRuntime:
@@ -51,9 +51,9 @@ class SimRuntime:
         wall_ms: Callable[[], int],
     ) -> None:
         self.disk_slow_s = 0.0
-        """Added to every job while the disk is slow."""
+        """The seconds added to every job while the disk is slow."""
         self.soon: deque[Step] = deque()
-        """Steps that the process takes before anything else happens."""
+        """The steps that the process takes before anything else happens."""
         self._host = host
         self._life = host.life
         self._scheduler = scheduler
@@ -86,15 +86,13 @@ class SimRuntime:
             self._begin(thread)
 
     def may_wait(self, seconds: float) -> bool:
-        """By chance: `seconds` were measured by the real clock."""
+        """Decide by chance: `seconds` come from the real clock, and would break determinism."""
         return self._rng.random() < QUICK_SHARE
 
     def run_quickly(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        """Do the job now, or later as `run` does. A process that is to be stopped in the middle of
-        a write does it later.
-        """
+        """Run the job now, or later as `run` does; always later if a stop in mid-write is due."""
         is_quick = not self.disk_slow_s and self._disk.stop_after is None
         if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
             self.run(thread, job, done)
@@ -109,7 +107,7 @@ class SimRuntime:
         self._scheduler.after(self._latency(), step)
 
     def _latency(self) -> float:
-        """Half of what a job takes: its effect comes in the middle."""
+        """Draw half of a job's duration: its effect comes in the middle."""
         varying_s = -math.log(1.0 - self._rng.random()) * self._fsync_s / 2
         return 0.0001 + varying_s + self.disk_slow_s / 2
 

@@ -1,4 +1,4 @@
-"""The virtual clock with the queue of all that is to happen, and the trace of what did."""
+"""The virtual clock with its queue of steps, and the trace of all that happened."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ STAMP = struct.Struct("<d")
 
 
 class Scheduler:
-    """Runs steps in the order of their virtual times; of equal times, in the order of `at`."""
+    """A queue that runs steps in order of virtual time; at equal times in order of scheduling."""
 
     def __init__(self) -> None:
         self.now = 0.0
         """Virtual seconds since the simulation began."""
         self.steps = 0
         self.is_over = False
-        """Nothing more is to happen."""
+        """True once the run has ended, as after a violation."""
         self._queue: list[tuple[float, int, Step]] = []
         self._number = 0
 
@@ -36,11 +36,11 @@ class Scheduler:
         heappush(self._queue, (self.now + delay_s, self._number, step))
 
     def clear(self) -> None:
-        """What was to happen does not."""
+        """Drop all scheduled steps."""
         self._queue.clear()
 
     def run_until(self, end: float) -> None:
-        """Run what is due before `end`, unless it is over earlier."""
+        """Run the steps that are due up to `end`, unless the run ends earlier."""
         queue = self._queue
         while queue and queue[0][0] <= end:
             if self.is_over:
@@ -54,8 +54,8 @@ class Scheduler:
 class Trace:
     """A hash over everything that happened, and the newest lines of it in words.
 
-    Most of what happens is messages, and nobody reads most lines: the hash takes a message's
-    digest, and words are made of those that are asked for.
+    Most events are messages, and most lines are never read: so the hash takes a message's digest,
+    and its words are made only on demand.
     """
 
     def __init__(self, scheduler: Scheduler, lines_max: int | None = LINES_KEPT) -> None:
@@ -69,7 +69,7 @@ class Trace:
         self._lines.append((now, text, None))
 
     def add_digest(self, text: str, digest: bytes, more: Callable[[], str]) -> None:
-        """Something that `digest` stands for; `more` puts it into words if they are wanted."""
+        """Add an event that `digest` stands for; `more` puts it into words on demand."""
         now = self._scheduler.now
         self._hash.update(STAMP.pack(now) + text.encode() + digest)
         self._lines.append((now, text, more))

@@ -1,4 +1,4 @@
-"""Who watches the machines, and how what they apply is seen."""
+"""The interface through which checks watch the nodes, and the entries that they apply."""
 
 from __future__ import annotations
 
@@ -10,17 +10,17 @@ from ...state.machine import StateMachine
 
 
 class Watcher(Protocol):
-    """Is told of everything that the nodes do: `checks/checks.py`."""
+    """An observer of everything that nodes do; `checks/checks.py` implements it."""
 
     def violate(self, kind: str, text: str) -> None:
-        """A promise was broken."""
+        """Report a broken guarantee."""
 
     def started(self, node_id: str) -> None: ...
     def look(self, node_id: str, core: RaftCore) -> None:
-        """Called after everything a node does."""
+        """Check a node after each of its steps."""
 
     def stamped(self, leader: str, wall_ms: int) -> None:
-        """A leader is about to stamp a command with this time."""
+        """Check the timestamp that a leader is about to give a command."""
 
     def settled(self, node_id: str, index: int, config: Config) -> None: ...
     def applied(
@@ -35,7 +35,7 @@ class Watcher(Protocol):
 
 
 class WatchedMachine:
-    """Between the core and the state machine: tells the watcher of every entry and its results."""
+    """A state machine wrapper that tells the watcher of every entry and its results."""
 
     def __init__(self, node_id: str, machine: StateMachine, checks: Watcher) -> None:
         self._node_id = node_id

@@ -1,4 +1,4 @@
-"""What all machines of a simulation share: time, chance, the network, and who watches them."""
+"""The things that all nodes of a simulation share: time, randomness, network, watcher."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ WALL_START_MS = 1_700_000_000_000
 
 class World:
     def __init__(self, seed: int, mode: Mode, lines_max: int | None, scratch: str) -> None:
-        """`scratch`: a folder of the real disk, for what cannot be on a simulated one."""
+        """Make a world; `scratch` is a real folder, for files that cannot be simulated."""
         self.seed = seed
         self.scratch = scratch
         self.mode = mode = mode.drawn(Random(f"mode {mode.name} {seed}"))
@@ -31,22 +31,22 @@ class World:
         )
         self.node_ids = [f"n{number}" for number in range(mode.nodes)]
         self.initial_members = self.node_ids[: mode.initial_members]
-        """Those that begin the cluster."""
+        """The nodes that bootstrap the cluster."""
         self.checks: Watcher
         self.is_healing = False
-        """Faults and new requests have ended."""
+        """True once faults and new requests have ended."""
         self.is_set_back = False
-        """Clients remember what the cluster does not, or not any more."""
+        """True in a restore, when clients remember more than the cluster does."""
         self.wall_shift_ms = 0
-        """By how much all wall clocks have jumped together."""
+        """The ms by which all wall clocks have jumped together."""
         self.clocks_unsure_until = 0.0
-        """So long nodes may take a clock for right that is not any more."""
+        """The virtual time until which nodes may still trust a clock that has jumped."""
         self.clock = NodeClock(0.0, 1.0)
-        """That of whichever node runs now: the time that code sees."""
+        """The clock of the node that runs now: the time that the product's code sees."""
 
     def monotonic(self) -> float:
         return self.clock.read(self.scheduler.now)
 
     def wall_ms(self) -> int:
-        """What the clocks show that are right."""
+        """Return the time that correct wall clocks show, in ms."""
         return WALL_START_MS + self.wall_shift_ms + int(self.scheduler.now * 1000)
