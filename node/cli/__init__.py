@@ -19,7 +19,7 @@ def command() -> NoReturn:
 
 
 def what_to_install(error: ModuleNotFoundError) -> str:
-    """Return what somebody lacks who has installed the client alone; raises `error` otherwise."""
+    """Return a message that names the missing dependency; raise `error` if the module is ours."""
     if error.name is None or error.name.startswith("cute_logger"):
         raise error
     return f"nodes and their tools need {error.name}: install the package with its extra node"

@@ -15,11 +15,11 @@ from ...client.calls.cluster import ClusterCalls
 from ...client.errors import ClusterUnreachable, NoLeader, Unavailable
 from .connect import json_option, on_loop, reaching, server_option
 from .health.quorum import Answer, may_stop
-from .output import Size, Span, in_words, print_json, print_table
+from .output import Size, Span, in_words, print_json, print_result, print_table
 from .positions import seconds_type
 
 CATCH_UP_S: Final = 3.0
-"""Nodes that are about to have everything are waited for so long."""
+"""Longest wait of `can-stop` for nodes that are catching up."""
 COLUMNS: Final = (
     "ID",
     "STATE",
@@ -34,7 +34,7 @@ COLUMNS: Final = (
     "VERSION",
 )
 FINE, ATTENTION, DOWN = 0, 1, 2
-"""Exit codes of what judges a cluster."""
+"""Exit codes of commands that judge a cluster."""
 
 
 @click.group(epilog="Example: cute cluster status")
@@ -70,10 +70,7 @@ async def found(without: tuple[str, ...], server: str | None, as_json: bool) -> 
     """
     async with reaching(ClusterCalls, server) as client:
         leader = await client.found_cluster(list(without))
-    if as_json:
-        print_json({"leader": leader})
-    else:
-        print(f"the cluster is founded, {leader} leads")
+    print_result({"leader": leader}, f"the cluster is founded, {leader} leads", as_json=as_json)
 
 
 @cluster.command(epilog="Example: cute cluster transfer n2")
@@ -85,10 +82,7 @@ async def transfer(node: str | None, server: str | None, as_json: bool) -> None:
     """Hand leadership to NODE, or to whichever follower is best."""
     async with reaching(ClusterCalls, server) as client:
         leader = await client.transfer_leadership(node)
-    if as_json:
-        print_json({"leader": leader})
-    else:
-        print(f"{leader} leads")
+    print_result({"leader": leader}, f"{leader} leads", as_json=as_json)
 
 
 @cluster.command(epilog="Example: cute cluster add n4 127.0.0.1:9104")
@@ -119,10 +113,7 @@ async def add(
     """
     async with reaching(ClusterCalls, server) as client:
         member = await client.add_member(node, raft, role, timeout=timeout)
-    if as_json:
-        print_json(asdict(member))
-    else:
-        print(f"{member.id} is a {member.role}")
+    print_result(asdict(member), f"{member.id} is a {member.role}", as_json=as_json)
 
 
 @cluster.command(epilog="Example: cute cluster remove n2")
@@ -134,10 +125,7 @@ async def remove(node: str, server: str | None, as_json: bool) -> None:
     """Take NODE out of the cluster; then it can be stopped."""
     async with reaching(ClusterCalls, server) as client:
         await client.remove_member(node)
-    if as_json:
-        print_json({"id": node})
-    else:
-        print(f"{node} is removed")
+    print_result({"id": node}, f"{node} is removed", as_json=as_json)
 
 
 @cluster.command(epilog="Example: cute cluster can-stop n2 && systemctl restart cute")
@@ -158,15 +146,13 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
         answer, code = Answer(False, str(error)), DOWN
     else:
         code = FINE if answer.can_stop else ATTENTION
-    if as_json:
-        print_json({"node": node, **asdict(answer)})
-    else:
-        print(f"{'yes' if answer.can_stop else 'no'}: {answer.reason}")
+    text = f"{'yes' if answer.can_stop else 'no'}: {answer.reason}"
+    print_result({"node": node, **asdict(answer)}, text, as_json=as_json)
     return code
 
 
 async def _ask_about(client: ClusterCalls, node: str) -> Answer:
-    """Nodes that are about to have everything get some time. Raises NoLeader."""
+    """Judge whether `node` may stop, giving others time to catch up. Raises NoLeader."""
     until = monotonic() + CATCH_UP_S
     info = await client.cluster()
     commit_index = info.commit_index
@@ -204,10 +190,8 @@ async def undrain(node: str, server: str | None, as_json: bool) -> None:
 
 
 def _print_drained(node: str, leader: str, as_json: bool, *, is_drained: bool) -> None:
-    if as_json:
-        print_json({"id": node, "drained": is_drained, "leader": leader})
-    else:
-        print(f"{node} is {'drained' if is_drained else 'not drained any more'}, {leader} leads")
+    text = f"{node} is {'drained' if is_drained else 'not drained any more'}, {leader} leads"
+    print_result({"id": node, "drained": is_drained, "leader": leader}, text, as_json=as_json)
 
 
 def _print_status(info: ClusterInfo) -> None:

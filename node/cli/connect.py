@@ -22,7 +22,7 @@ DEFAULT_SERVERS = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:
 """The nodes that `cute up` starts."""
 
 FIRST_CONTACT_S = 5.0
-"""How long to look for any node at all; later calls are patient, because nodes come back."""
+"""Longest search for a first node; later calls wait longer, because nodes come back."""
 
 COMPLETION_S = 1.0
 
@@ -41,7 +41,7 @@ def server_option(command: Callable[P, T]) -> Callable[P, T]:
 
 
 def token_option(command: Callable[P, T]) -> Callable[P, T]:
-    """Add `--token-file`: what is in it is the variable CUTE_TOKEN from then on."""
+    """Add `--token-file`, whose content replaces the variable CUTE_TOKEN."""
 
     def remember(_: click.Context, __: click.Parameter, path: str | None) -> None:
         if path is not None:
@@ -62,7 +62,7 @@ def token_option(command: Callable[P, T]) -> Callable[P, T]:
 
 
 def ca_option(command: Callable[P, T]) -> Callable[P, T]:
-    """Add `--ca`, which is the variable CUTE_CA from then on, for worker processes too."""
+    """Add `--ca`, which sets the variable CUTE_CA, so worker processes get it too."""
 
     def remember(_: click.Context, __: click.Parameter, path: str | None) -> None:
         if path is not None:
@@ -80,7 +80,7 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
 
 
 def stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
-    """Return the streams whose names begin so, for a shell to complete; none without a cluster."""
+    """Return the stream names with this prefix, for shell completion; none without a cluster."""
     from ...client.calls.streams import StreamCalls
     from ...client.errors import CuteError
 

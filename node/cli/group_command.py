@@ -15,10 +15,9 @@ import click
 from ...client.calls.groups import GroupCalls
 from ...client.calls.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
-from ...common.units import parse_span_ms
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
-from .output import print_json, print_table
-from .positions import Position, PositionType
+from .output import print_json, print_result, print_table
+from .positions import Position, PositionType, span_ms
 
 if TYPE_CHECKING:
     from ...client import AsyncClient, GroupInfo, GroupPosition, JobCounts
@@ -122,18 +121,19 @@ async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_j
         print(f"{stream} has no dead letters", file=sys.stderr)
 
 
-class PlaceLast(click.Command):
-    """A command whose last argument may begin with a minus, as `-10m` does, and be no option."""
+class PositionLast(click.Command):
+    """A command whose last argument may begin with a minus, as `-10m` does, without being an
+    option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        places = [each for each in args if re.match("-[0-9]", each)]
-        if places and "--" not in args:
-            args = [*(each for each in args if each not in places), "--", *places]
+        positions = [each for each in args if re.match("-[0-9]", each)]
+        if positions and "--" not in args:
+            args = [*(each for each in args if each not in positions), "--", *positions]
         return super().parse_args(ctx, args)
 
 
 @group.command(
-    cls=PlaceLast,
+    cls=PositionLast,
     epilog="Examples: cute group commit billing orders 17        "
     "cute group commit billing orders earliest",
 )
@@ -160,17 +160,11 @@ async def commit(
     async with connected(server) as client:
         offset = await _offset_of(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
-    if as_json:
-        print_json(asdict(receipt))
-    else:
-        print(f"{name} goes on at offset {receipt.offset} of {stream}, {receipt.lag} behind")
-
-
-def _span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | None:
-    try:
-        return None if value is None else parse_span_ms(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
+    print_result(
+        asdict(receipt),
+        f"{name} goes on at offset {receipt.offset} of {stream}, {receipt.lag} behind",
+        as_json=as_json,
+    )
 
 
 @group.command(
@@ -181,7 +175,7 @@ def _span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | 
     "idle_ms",
     "--idle",
     metavar="TIME",
-    callback=_span_ms,
+    callback=span_ms,
     help="Only groups that committed nothing for so long and have no consumer: 30d.",
 )
 @click.option(
@@ -201,10 +195,7 @@ async def rm(
         if idle_ms is not None or any(each in name for each in "*?["):
             return await _remove(client, name, idle_ms, is_sure=is_sure, as_json=as_json)
         await client.delete_group(name)
-    if as_json:
-        print_json({"name": name, "deleted": True})
-    else:
-        print(f"{name} deleted")
+    print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
     return 0
 
 
@@ -232,10 +223,7 @@ async def _remove(
                 deleted.append(name)
 
     await asyncio.gather(*(remove() for _ in range(AT_A_TIME)))
-    if as_json:
-        print_json({"deleted": sorted(deleted)})
-    else:
-        print(f"{len(deleted):,} groups deleted")
+    print_result({"deleted": sorted(deleted)}, f"{len(deleted):,} groups deleted", as_json=as_json)
     return 1 if kept else 0
 
 

@@ -9,7 +9,7 @@ import click
 
 from ...client.calls.indexes import IndexCalls
 from .connect import json_option, on_loop, reaching, server_option, stream_argument
-from .output import print_json, print_table
+from .output import print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from ...client import IndexInfo
@@ -69,10 +69,9 @@ async def rm(stream: str, name: str, server: str | None, as_json: bool) -> None:
     """Remove the index NAME of STREAM."""
     async with reaching(IndexCalls, server) as client:
         await client.drop_index(stream, name)
-    if as_json:
-        print_json({"stream": stream, "name": name, "deleted": True})
-    else:
-        print(f"{name} deleted")
+    print_result(
+        {"stream": stream, "name": name, "deleted": True}, f"{name} deleted", as_json=as_json
+    )
 
 
 def _show(indexes: list[IndexInfo], *, as_json: bool) -> None:

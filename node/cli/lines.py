@@ -20,13 +20,14 @@ CHUNK_BYTES = 256 * 1024
 CHUNKS_AHEAD = 4
 LINE_BYTES_MAX = 16 * 1024 * 1024
 PAUSE_S = 0.1
-"""An input that has brought nothing for so long may bring nothing for hours."""
+"""Silence after which the input counts as paused; it may stay so for hours."""
 
 
 @contextmanager
 def opened(file: str) -> Iterator[int]:
-    """Open a file, "-" being stdin. What is read there and is no text ends the command, which names
-    the one to type instead.
+    """Open a file, "-" being stdin.
+
+    Input that turns out to be no text ends the command, with a hint at what to type instead.
     """
     descriptor = sys.stdin.fileno() if file == "-" else os.open(file, os.O_RDONLY)
     try:
@@ -77,8 +78,7 @@ async def lines_of(
 async def _chunks_of(
     file: int, is_raw: bool, forms: list[str] | None
 ) -> AsyncGenerator[bytes, None]:
-    """Yield what a reading thread finds, and b"" when a pause begins; the thread waits when it is a
-    few chunks ahead.
+    """Yield the chunks that a thread reads, at most a few ahead, and b"" when a pause begins.
 
     The thread is a daemon on the bare descriptor: an interrupt must not wait for a pipe's writer.
     """
@@ -118,8 +118,9 @@ async def _chunks_of(
 
 
 def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", "")) -> str:
-    """Return the command that was typed, with what `programs` make of `file` as its input, and the
-    second word of `command` for the first.
+    """Return the typed command line, changed to read `file` through the filters `programs`.
+
+    The first word of `command` is replaced by its second.
     """
     words = sys.argv[1:]
     if programs and file in words:
@@ -134,9 +135,9 @@ def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", 
     return " | ".join([*programs, typed])
 
 
-def tell_place(count: int) -> None:
+def tell_file(count: int) -> None:
     """Say on stderr into which file records were printed, if the system knows."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-            place = os.readlink(f"/proc/self/fd/{sys.stdout.fileno()}")
-            click.echo(f"{count} records are in {place}", err=True)
+            path = os.readlink(f"/proc/self/fd/{sys.stdout.fileno()}")
+            click.echo(f"{count} records are in {path}", err=True)

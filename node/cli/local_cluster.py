@@ -24,12 +24,12 @@ POLL_S = 0.05
 ANSWER_TIMEOUT_S = 2.0
 _ENDED, _NO_MEMBER, _REFUSED = "ended", "not_a_member", "refused"
 _STUCK = {_ENDED, _NO_MEMBER, _REFUSED, "founding"}
-"""Reasons not to be ready that do not pass by themselves."""
+"""Reasons for not being ready that do not pass by themselves."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodePlace:
-    """Where one node listens and keeps its data."""
+    """The ports and the folder of one node."""
 
     id: str
     http_port: int
@@ -68,7 +68,7 @@ class NodeProcess:
             self.process.send_signal(number)
 
     async def ended(self) -> str:
-        """Wait until it has ended and tell how."""
+        """Wait until the process has ended, and return how, in words."""
         code = await self.process.wait()
         how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
         return f"{self.place.id} (pid {self.process.pid}) {how}"
@@ -105,12 +105,12 @@ async def start_node(place: NodePlace, places: Sequence[NodePlace]) -> NodeProce
 
 
 def node_command(module: str, place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
-    """Return what runs the node by the module that is `cute`, or does as if it were."""
+    """Return the command that runs the node through `module`: `cute`, or a stand-in for it."""
     return [sys.executable, "-P", "-m", module, *node_arguments(place, places)]
 
 
 def node_arguments(place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
-    """Return what stands behind `cute` to run the node."""
+    """Return the arguments of `cute` that run the node."""
     options = {
         "--id": place.id,
         "--data": place.data,
@@ -139,14 +139,14 @@ def last_line(place: NodePlace) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Readiness:
-    """How far the nodes are."""
+    """The readiness of a cluster's nodes."""
 
     leader: str | None
-    """The one that all nodes name that are ready; None if they do not agree, or none is."""
+    """The leader that all ready nodes name; None if they disagree, or none is ready."""
     waiting: Mapping[str, str]
     """Nodes that are not ready, and why."""
     is_stuck: bool
-    """Only somebody outside can help those that are not ready."""
+    """Whether the nodes that are not ready need help from outside."""
 
 
 async def leader_of(nodes: Sequence[NodeProcess]) -> str:
@@ -185,8 +185,8 @@ async def readiness_of(nodes: Sequence[NodeProcess]) -> Readiness:
 def ask(place: NodePlace) -> tuple[int, str, dict[str, object]]:
     """Ask a node whether it is ready: status, leader, and the problem if it is not.
 
-    By the standard library: importing the product's client takes as long as a node's start, on the
-    processors that the nodes are starting on.
+    Uses the standard library: importing the product's client takes as long as a node's start, on
+    the processors that the nodes are starting on.
     """
     connection = HTTPConnection(HOST, place.http_port, timeout=ANSWER_TIMEOUT_S)
     try:

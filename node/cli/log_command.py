@@ -20,13 +20,13 @@ from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .connect import json_option
-from .lines import tell_place
+from .lines import tell_file
 from .output import byte_progress, print_json
 from .positions import LocalPath
 from .read_command import FORMATS
 
 FINDINGS_LISTED = 100
-"""In JSON; further ones are counted."""
+"""Most findings listed in JSON; further ones are only counted."""
 
 _folder_argument = click.argument(
     "path", metavar="DIR", type=LocalPath(exists=True, file_okay=False)
@@ -104,7 +104,7 @@ def export(path: str, stream: str) -> None:
         except UnknownName as error:
             raise click.ClickException(str(error)) from error
     sys.stdout.buffer.flush()
-    tell_place(exported)
+    tell_file(exported)
 
 
 @log.command(epilog="Example: cute log verify cute-data/n1/data")

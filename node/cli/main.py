@@ -94,11 +94,11 @@ OTHER_VERBS = {
     "rm": ("revoke",),
     "show": ("info",),
 }
-"""Likewise behind `stream`, `group` and so on, where there is no such command."""
+"""Aliases of subcommands behind `stream`, `group` and so on, where the group lacks the name."""
 
 
 class ReaderHasEnough(Exception):
-    """Whoever reads stdout has closed it, as `head` does. click would exit with 1."""
+    """The reader of stdout has closed it, as `head` does. click would exit with 1."""
 
 
 class LazyGroup(click.Group):
@@ -211,16 +211,14 @@ def _run(arguments: Sequence[str] | None) -> int:
 
 
 def _told(error: Exception) -> str:
-    """Return what to tell of a failure; of one of the system without Python's numbers."""
+    """Return the message for a failure; for an OSError without its errno."""
     if isinstance(error, OSError) and type(error).__str__ is OSError.__str__ and error.strerror:
         return ": ".join(str(part) for part in (error.filename, error.strerror) if part is not None)
     return str(error)
 
 
 def _next_step(error: Exception) -> str | None:
-    """Return what to type where no node was reached, one wants to know who asks, or a stream is
-    missing.
-    """
+    """Return a hint for an unreachable cluster, a missing token, or a missing stream."""
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
 
     if isinstance(error, Unauthenticated):

@@ -87,7 +87,7 @@ def node(check: bool, running: int | None, **flags: Any) -> None:
 
 
 def _reload(running: int, config: NodeConfig) -> None:
-    """Tell the process to read its settings, if it can go by them. Raises ConfigError."""
+    """Send SIGHUP to the process, once the settings' files are checked. Raises ConfigError."""
     from ..requests.admission.access import root_tokens
     from ..requests.admission.certificates import certificates_of
 
@@ -119,11 +119,11 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Import without three things that take much of a start and are of no use here.
+    """Import without three costs that take much of a start and are of no use here.
 
-    The collection of garbage: what is imported stays, and is not looked at later either. And the
-    system's certificates, which aiohttp reads twice while it is imported: `http/forward.py` reads
-    them when it needs them. And pysyncobj's encryption, which takes 6 MiB of memory, too.
+    These are garbage collection (what is imported stays, and is frozen); the system's certificates,
+    which aiohttp reads twice on import (`trust_for` reads them when needed); and pysyncobj's
+    encryption, which also takes 6 MiB of memory.
     """
     kept = {name: os.environ.get(name) for name in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
     os.environ.update(dict.fromkeys(kept, os.devnull))

@@ -1,6 +1,6 @@
 """Output for people and for programs: tables and colour on a terminal, else plain lines.
 
-Names, keys, values and errors are what clients have sent. None of them gives orders to a terminal:
+Names, keys, values and errors are what clients have sent. None of them may control a terminal:
 all that `cute` prints there passes through `escaping_terminals`. To a pipe values go as they are.
 
 Only a terminal makes this module import rich.
@@ -33,7 +33,7 @@ def escaped(text: str, *, kept: str = "") -> str:
 
 
 class _Escaping(io.BufferedIOBase):
-    """The bytes of a terminal, lines and tabs being the only orders that it gets."""
+    """A terminal's byte stream that escapes all control characters but newline and tab."""
 
     def __init__(self, terminal: TextIO) -> None:
         self.terminal = terminal
@@ -75,7 +75,7 @@ def _escaping(stream: TextIO) -> TextIO:
 
 
 def _console(stream: TextIO) -> Console:
-    """Return rich's way to the terminal: what it gets is escaped already."""
+    """Return rich's console, which bypasses the escaping: its input is escaped already."""
     from rich.console import Console
 
     within = getattr(stream, "buffer", None)
@@ -88,19 +88,24 @@ class Counter(Protocol):
 
 
 class Size(int):
-    """Bytes: a number to programs, words to people."""
+    """A count of bytes: a number for programs, with a unit for people."""
 
 
 class Span(int):
-    """Milliseconds, likewise."""
+    """A duration in ms: a number for programs, with a unit for people."""
 
 
 class Timestamp(int):
-    """Milliseconds since the epoch, likewise."""
+    """A time in ms since the Unix epoch: a number for programs, a date for people."""
 
 
 def print_json(value: object) -> None:
     print(json.dumps(value, ensure_ascii=False), flush=True)
+
+
+def print_result(value: object, text: str, *, as_json: bool) -> None:
+    """Print `value` as JSON for programs, or `text` for people."""
+    print(json.dumps(value, ensure_ascii=False) if as_json else text, flush=True)
 
 
 def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> None:
@@ -174,11 +179,11 @@ def progress(title: str, *, is_wanted: bool = True) -> Iterator[Counter]:
 
 
 _BAR_STEP_BYTES = 1 << 20
-"""Moving the bar costs more than checking a batch."""
+"""Bytes between two updates of the bar, which cost more than checking a batch."""
 
 
 class ByteBar:
-    """Bytes of a known whole, passing; shown on stderr if that is a terminal."""
+    """A progress bar of bytes, shown on stderr if that is a terminal."""
 
     def __init__(self, shown: Progress | None, title: str) -> None:
         self._shown = shown

@@ -19,17 +19,17 @@ _OFFSET = re.compile("-?[0-9]{1,12}", re.ASCII)
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Exactly one of the two is set."""
+    """An offset or a time; at most one of the two is set."""
 
     offset: int | None = None
     timestamp: int | None = None
-    """ms since the Unix epoch: the first record at or after it."""
+    """A time, ms since the Unix epoch, which means the first record at or after it."""
 
 
 class PositionType(click.ParamType[Position]):
     """An integer of up to 12 digits is an offset (negative: from the end), all else a time.
 
-    More digits has a record's timestamp: ms since 2001 or later.
+    A record's timestamp has more digits: ms since 2001 or later.
     """
 
     name = "OFFSET|TIME"
@@ -53,7 +53,7 @@ class PositionType(click.ParamType[Position]):
 
 
 def _has_zone(text: str) -> bool:
-    """Does `text` mean the same wherever it is typed, and is it no number?"""
+    """Return whether `text` is a time that means the same in every time zone, and no number."""
     try:
         return not text.isdigit() and parse_place(text) >= 0
     except ValueError:
@@ -61,7 +61,7 @@ def _has_zone(text: str) -> bool:
 
 
 class LocalPath(click.Path):
-    """A path of this machine. Shells leave `--data=~/cute` to us: `~` is the home folder."""
+    """A local path. `~` is expanded, since shells leave it alone in `--data=~/cute`."""
 
     def convert(
         self,
@@ -95,6 +95,14 @@ class Amount(click.ParamType[Any]):
             except ValueError as error:
                 self.fail(str(error), param, ctx)
         return self._bounds.convert(value, param, ctx)
+
+
+def span_ms(_: click.Context, __: click.Parameter, value: str | None) -> int | None:
+    """Parse an option's duration, which needs a unit; a callback for click."""
+    try:
+        return None if value is None else parse_span_ms(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from error
 
 
 def seconds_type(low: float, high: float | None = None) -> Amount:

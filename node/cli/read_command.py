@@ -29,9 +29,9 @@ from .positions import Position, PositionType
 Format = Literal["value", "json"]
 
 _LATER_BYTES_MAX = 128 * MiB
-"""Behind the first record that is too late for `--to` so much is searched for earlier ones."""
+"""Bytes searched for earlier records behind the first one that is too late for `--to`."""
 _PAGE_RECORDS_MIN = 1000
-"""Looked at together where some may be left out for their times."""
+"""Least page size where records are filtered by time."""
 
 
 class Render(Protocol):
@@ -50,7 +50,7 @@ def _as_json(records: Iterable[Record], stream: str | None = None) -> bytes:
 
 
 async def partitions_of(client: AsyncClient, stream: str) -> list[tuple[str, str | None]]:
-    """Return the streams that have the records of one, and each again if there are several."""
+    """Return the stream's partitions, each with its label: its name, or None for the only one."""
     names = (await client.stream(stream)).partitions
     told.add(stream)  # all of them are read
     return [(name, name) for name in names] or [(stream, None)]
@@ -152,7 +152,7 @@ class Range(NamedTuple):
 
 
 Ranges = Mapping[str | None, Range]
-"""Ranges to read, by how the partition is told; None where a stream has none."""
+"""Ranges to read by the partition's label, which is None for a stream without partitions."""
 Found = AsyncGenerator[tuple[str | None, list[Record]], None]
 ReadPages = Callable[..., AsyncGenerator[Page, None]]
 
@@ -235,8 +235,9 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 async def _by_time(
     partitions: Mapping[str | None, AsyncGenerator[Page, None]], *, is_reverse: bool
 ) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
-    """Yield the records of partitions in the order of their times, each with its partition; those
-    of a stream without any as they come. Partitions that end before the range are left out.
+    """Yield records with their partition's label, merged by time if there are several.
+
+    Partitions that end before the range are left out.
     """
     if None in partitions:
         async for page in partitions[None]:
@@ -371,8 +372,9 @@ async def _end_of(
 async def _end_of_search(
     client: AsyncClient, stream: str, start: Position, until: int, consistency: str
 ) -> int:
-    """Return the offset up to which records before `until` (ms) are looked for: the end, or far
-    enough behind the first later one for who has appended them a little out of order.
+    """Return the offset up to which records before `until` (ms) are looked for.
+
+    That is the end, or far enough behind the first later record to cover slightly unordered times.
     """
     page = await client.read_page(stream, timestamp=until, limit=1, consistency=consistency)
     end = page.high_watermark

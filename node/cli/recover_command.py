@@ -18,6 +18,13 @@ from .connect import json_option
 from .output import print_json, print_table
 from .positions import LocalPath
 
+cluster_option = click.option(
+    "--cluster",
+    metavar="n1=HOST:PORT,…",
+    required=True,
+    help="Raft addresses of the new cluster's nodes, this one included.",
+)
+
 
 @click.group(epilog="Example: cute recover inspect cute-data/n1/data cute-data/n3/data")
 def recover() -> None:
@@ -50,12 +57,7 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
 )
 @click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
 @click.option("--id", "node", metavar="ID", required=True, help="The node whose data it is.")
-@click.option(
-    "--cluster",
-    metavar="n1=HOST:PORT,…",
-    required=True,
-    help="Raft addresses of the new cluster's nodes, this one included.",
-)
+@cluster_option
 @click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster that is lost.")
 @json_option
 def force_(path: str, node: str, cluster: str, confirm: str | None, as_json: bool) -> None:
@@ -106,7 +108,7 @@ def _told(path: str, error: Exception) -> str:
 
 
 def _ahead(found: Sequence[Survey]) -> list[str]:
-    """The folders that no other one of their cluster is ahead of."""
+    """Return the folders that no other folder of their cluster is ahead of."""
     reach: dict[str | None, tuple[int, int]] = {}
     for each in found:
         reach[each.cluster_id] = max(each.reach, reach.get(each.cluster_id, each.reach))

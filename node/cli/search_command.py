@@ -88,7 +88,7 @@ async def search(
 
 
 def _described(asked: dict[str, str | None], prefix: str | None, is_json: bool) -> str:
-    """Say what was looked for."""
+    """Return the search terms in words."""
     if prefix is not None:
         return f"a text that begins with {json.dumps(prefix, ensure_ascii=False)}"
     terms = (word + _named(each, is_json) for word, each in asked.items() if each is not None)
@@ -96,7 +96,7 @@ def _described(asked: dict[str, str | None], prefix: str | None, is_json: bool) 
 
 
 def _named(term: str, is_json: bool) -> str:
-    """Say what a term was taken for."""
+    """Return in words what a term was taken for."""
     try:
         said = json.loads(term) if is_json else term
     except ValueError:

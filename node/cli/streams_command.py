@@ -11,7 +11,7 @@ import click
 from ...client.calls.streams import StreamCalls
 from ...common.units import about_duration
 from .connect import json_option, on_loop, reaching, server_option, stream_names
-from .output import Size, Span, Timestamp, print_facts, print_json, print_table
+from .output import Size, Span, Timestamp, print_facts, print_json, print_result, print_table
 
 if TYPE_CHECKING:
     from ...client import StreamInfo
@@ -110,10 +110,11 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
     """Remove the records of the stream NAME below an offset, for ever."""
     async with reaching(StreamCalls, server) as client:
         start = await client.trim(name, before)
-    if as_json:
-        print_json({"name": name, "log_start_offset": start})
-    else:
-        print(f"{name} begins at offset {start}")
+    print_result(
+        {"name": name, "log_start_offset": start},
+        f"{name} begins at offset {start}",
+        as_json=as_json,
+    )
 
 
 @stream.command(epilog="Example: cute stream rm orders --yes")
@@ -130,14 +131,11 @@ async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> Non
         if not is_sure and sys.stdin.isatty():
             click.confirm(f"Delete {await _whole(client, name)} for ever?", abort=True, err=True)
         await client.delete_stream(name)
-    if as_json:
-        print_json({"name": name, "deleted": True})
-    else:
-        print(f"{name} deleted")
+    print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
 
 
 async def _whole(client: StreamCalls, name: str) -> str:
-    """Say what goes with the stream."""
+    """Return in words what is deleted with the stream."""
     found = [await client.stream(name)]
     partitions = set(found[0].partitions)
     if partitions:

@@ -12,7 +12,7 @@ from ...client.calls.tokens import TokenCalls
 from ...common.moments import moment_text
 from ...common.units import parse_size, parse_span_ms
 from .connect import json_option, on_loop, reaching, server_option
-from .output import print_json, print_table
+from .output import print_json, print_result, print_table
 
 
 def _names(text: str) -> list[str]:
@@ -122,7 +122,4 @@ async def revoke(name: str, server: str | None, as_json: bool) -> None:
     """End the token NAME, on all nodes within a second."""
     async with reaching(TokenCalls, server) as client:
         await client.revoke_token(name)
-    if as_json:
-        print_json({"name": name, "revoked": True})
-    else:
-        print(f"{name} revoked")
+    print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)

@@ -32,10 +32,10 @@ from .positions import LocalPath
 PORT_MAX = 65_535
 HTTP_PORT, RAFT_PORT = 8100, 9100
 BLOCK = 20
-"""With the default ports taken, the next ones tried are so much higher."""
+"""Step to the next block of ports, if the default ones are taken."""
 BLOCKS_MAX = 40
 STUCK_S = 5.0
-"""Seconds that the others have served before it is said that a node cannot get ready."""
+"""Time that the other nodes serve before a node is reported as unable to get ready."""
 
 
 @click.command(epilog="Example: cute up --nodes 3 --data ./cute-data")
@@ -99,7 +99,8 @@ async def up(
 def _find_places(
     node_count: int, data: str, http_port: int | None, raft_port: int | None
 ) -> tuple[list[NodePlace], socket.socket]:
-    """Return the places asked for; without a wish, the first block of ports that is free.
+    """Return the nodes' ports and folders; if no port is given, the first block of ports that is
+    free.
 
     The socket claims the places against other `cute up` until it is closed. Raises
     click.ClickException that names a port in use.
@@ -195,9 +196,7 @@ async def _tell_end(
 
 
 async def _print_ready(nodes: Sequence[NodeProcess], *, as_json: bool) -> None:
-    """Print the line once all nodes are ready. If some cannot be, say so before, with the reasons:
-    the others serve.
-    """
+    """Print the JSON line once all nodes are ready; earlier, with reasons, if some are stuck."""
     served_since: float | None = None
     while True:
         found = await readiness_of(nodes)

@@ -79,7 +79,7 @@ class AppendCall:
         if self._frame.kind != frames.APPEND:
             raise invalid("kind", f"wanted {frames.APPEND}; came {self._frame.kind}")
         replica = context.live_replica()
-        if not replica.status.is_leader:
+        if not replica.status.is_leader:  # forwarding would cost as much as frames save
             raise _no_leader(replica)
         context.bodies.take(len(self._frame.payload))
         self._taken = len(self._frame.payload)

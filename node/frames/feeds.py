@@ -287,6 +287,7 @@ class _Feed:
         context.answers.give_back(page.held_bytes)
         self._send(page)
         self._offset = page.next_offset
+        # Many subscribers get several records a page, so work is not subscribers times records.
         pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))
         await asyncio.sleep(pause_s if pause_s >= _PAUSE_S_MIN else 0)
 

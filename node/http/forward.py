@@ -11,10 +11,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
-import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
-from functools import cache
 from typing import Final, TypeAlias
 
 import aiohttp
@@ -25,6 +23,7 @@ from yarl import URL
 from ...common.units import KiB
 from ...replication.errors import NoLeader, NotCaughtUp, NotLeader
 from ...replication.replica import Replica
+from ..requests.admission.certificates import trust_for
 from ..requests.problems import Problem
 from ..requests.queries import LeaseQuery, WorkQuery, WriteQuery
 from ..requests.reads.freshness import started
@@ -139,7 +138,7 @@ class Forwarder:
                 headers=headers,
                 skip_auto_headers=("Content-Type",),
                 allow_redirects=False,
-                ssl=_trust(request) if base_url.startswith("https:") else True,
+                ssl=trust_for(base_url, request.context.certificates) or True,
                 timeout=aiohttp.ClientTimeout(
                     total=timeout_s + _MARGIN_S, connect=_CONNECT_TIMEOUT_S
                 ),
@@ -184,21 +183,6 @@ class _LeaderWatch:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-
-
-def _trust(request: Request) -> ssl.SSLContext:
-    """Return the TLS context for other nodes: it trusts only their own CA, if they have one."""
-    certificates = request.context.certificates
-    return _system_trust() if certificates is None else certificates.current.to_http
-
-
-@cache
-def _system_trust() -> ssl.SSLContext:
-    """Return a context with the system's CAs, for nodes behind a TLS proxy.
-
-    aiohttp's own context has none in a process started by `cute node`.
-    """
-    return ssl.create_default_context()
 
 
 def _payload(body: bytes) -> bytes | io.BytesIO | None:

@@ -102,7 +102,7 @@ class Route:
     """Whether the route sends raw data from disk; `_audit` records a run of such requests once."""
 
     async def handle(self, request: Request) -> web.StreamResponse:
-        try:
+        try:  # rights come first, so that a refusal never reveals what exists
             check_names(request.names, writes=self.on_leader)
             if self.needs is not None:
                 named = {kind: request.names.get(kind) for kind in ("stream", "group")}

@@ -138,7 +138,7 @@ class KafkaConnection(BinaryConnection):
         if not self._reserved:
             try:
                 self._context.bodies.take(self._wanted, self._wanted)
-            except Problem:
+            except Problem:  # wait: a Kafka client would report a refusal to its user
                 self._room_wait = asyncio.get_running_loop().call_later(_ROOM_S, self._retry_room)
                 return None
             self._reserved = self._wanted

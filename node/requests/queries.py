@@ -23,7 +23,7 @@ class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """The parameters that every request takes."""
 
     redirect: Literal[0, 1] = 0
-    """With 1, a request that needs the leader is redirected there instead of forwarded."""
+    """The switch that, at 1, redirects a request that needs the leader instead of forwarding it."""
 
 
 class WriteQuery(Query, frozen=True, kw_only=True):
@@ -45,7 +45,7 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     if_offset: Count | UnsetType = UNSET
     """The offset that a packed batch's first record must get. Other bodies have a field `if`."""
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
-    """For a packed batch: its other conditions, as the JSON of the field `if` in other bodies."""
+    """A packed batch's other conditions, as the JSON of the field `if` in other bodies."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):
@@ -55,7 +55,7 @@ class LevelQuery(Query, frozen=True, kw_only=True):
     """The consistency level. `local`: what this node has. `bounded`: no older than `max_lag_ms`.
     `linearizable`: all that was acknowledged before."""
     max_lag_ms: Count | UnsetType = UNSET
-    """With `consistency=bounded`: most time since this node heard from the leader, in ms."""
+    """Most time since this node heard from the leader, in ms; goes with `consistency=bounded`."""
     after: Count | UnsetType = UNSET
     """Wait until this node has applied this Raft index, taken from an earlier answer."""
 

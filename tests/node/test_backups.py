@@ -18,7 +18,7 @@ from cute_logger.client import AsyncClient
 from cute_logger.client.calls.backups import BackupCalls
 from cute_logger.node.cli.copies import catalog, taking
 from cute_logger.node.cli.copies.catalog import Backup, BadBackup
-from cute_logger.node.cli.copies.location import Folder, NoPlace, ObjectStorage, place_at
+from cute_logger.node.cli.copies.location import Folder, InvalidLocation, ObjectStorage, location_at
 from cute_logger.node.cli.copies.point_in_time import PointInTimeRestore, RestorePoint, around
 from cute_logger.node.cli.copies.restoring import build, check
 from cute_logger.node.cli.output import ByteBar
@@ -41,7 +41,7 @@ def test_what_is_told_of_a_place_has_no_password(who) -> None:
 
 @pytest.mark.parametrize("url", ["{}", "{}/", "file://{}", "FILE://localhost{}", " {} "])
 def test_a_folder_is_told_with_its_absolute_path(tmp_path, url) -> None:
-    assert place_at(url.format(tmp_path)).url == str(tmp_path)
+    assert location_at(url.format(tmp_path)).url == str(tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -60,8 +60,8 @@ def test_a_folder_is_told_with_its_absolute_path(tmp_path, url) -> None:
 )
 def test_a_place_that_is_none_is_refused(tmp_path, monkeypatch, url, wanted) -> None:
     monkeypatch.chdir(tmp_path)
-    with pytest.raises(NoPlace, match=wanted):
-        place_at(url)
+    with pytest.raises(InvalidLocation, match=wanted):
+        location_at(url)
     assert not list(tmp_path.iterdir())
 
 

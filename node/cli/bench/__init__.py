@@ -1,6 +1,6 @@
 """Load on a cluster, measured: `cute bench` and the trials in `tests/trials/`.
 
-    case ──> jobs, one per worker process ──> shares ──> outcome
+    case ──> assignments, one per worker process ──> shares ──> outcome
 
 `case` says what is wanted and how it is shared out, `loads` does it in a worker, `runner` starts
 the workers and adds up. The workers know the system under test by `target.Target` alone.

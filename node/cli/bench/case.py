@@ -10,9 +10,9 @@ from typing import Any, Self
 CATCH_UP_BYTES = 128 * 1024 * 1024
 CATCH_UP_RECORDS_MAX = 500_000
 BATCH_BYTES = 131_072
-"""The client's own default."""
+"""The client's default size of a batch."""
 DUE_BYTES = 8
-"""Room in a value for the time it was due; see `loads`."""
+"""Bytes at the start of a value that hold the time it was due; see `loads`."""
 
 
 class Kind(StrEnum):
@@ -31,7 +31,7 @@ class Kind(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Case:
-    """Raises ValueError, naming the setting."""
+    """A load to measure. Raises ValueError, naming the setting."""
 
     kind: Kind
     value_bytes: int = 1000
@@ -72,7 +72,7 @@ class Case:
 
     @property
     def name(self) -> str:
-        """One line for a table."""
+        """The case in one line, for a table."""
         parts = [f"{self.kind.value} {self.value_bytes} B"]
         if self.rate and self.kind in (Kind.FIXED_RATE, Kind.TAIL):
             parts.append(f"{self.rate:g}/s")
@@ -99,15 +99,15 @@ class Assignment:
 
     kind: Kind
     role: str
-    """`produce` or `read`: a tail needs both."""
+    """The worker's role, `produce` or `read`; a tail needs both."""
     servers: list[str]
     streams: list[str]
-    """A producer's or reader's stream; one entry for each of them."""
+    """The stream of each of the worker's producers or readers."""
     case: Case
     rate: float = 0.0
-    """This worker's share, for all its producers together."""
+    """This worker's share of the rate, for all its producers together."""
     records: int = 0
-    """Each reader waits for so many, each producer of a fill sends them; 0: until time is up."""
+    """Records that each reader waits for, or each producer of a fill sends; 0: until time is up."""
 
     def to_dict(self) -> dict[str, Any]:
         return asdict(self)
@@ -119,7 +119,7 @@ class Assignment:
 
 
 def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assignment | None:
-    """Return the job that prepares what a catch-up reads."""
+    """Return the assignment that appends what a catch-up reads."""
     if case.kind is not Kind.CATCH_UP:
         return None
     return Assignment(
@@ -127,18 +127,21 @@ def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assig
     )
 
 
-def jobs_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
+def assignments_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
     """Share the case out, producer i and reader i on stream i modulo their number."""
     if case.kind is Kind.CATCH_UP:
-        return _jobs(case, "read", case.readers, servers, streams, case.records_kept)
+        return _assignments(case, "read", case.readers, servers, streams, case.records_kept)
     if case.kind is Kind.TAIL:
         # The clock of the load must not wait for the readers: it has a process of its own.
         pace = Assignment(case.kind, "produce", [*servers], [*streams], case, case.rate)
-        return [pace, *_jobs(case, "read", case.readers, servers, streams, case.paced_per_stream)]
-    return _jobs(case, "produce", case.producers, servers, streams)
+        return [
+            pace,
+            *_assignments(case, "read", case.readers, servers, streams, case.paced_per_stream),
+        ]
+    return _assignments(case, "produce", case.producers, servers, streams)
 
 
-def _jobs(
+def _assignments(
     case: Case,
     role: str,
     count: int,
@@ -147,15 +150,15 @@ def _jobs(
     records: int = 0,
 ) -> list[Assignment]:
     mine = [streams[i % len(streams)] for i in range(count)]
-    jobs = []
+    assignments = []
     for process in range(min(case.processes, count)):
         share = mine[process :: case.processes]
         rate = case.rate * len(share) / count
         # Each worker begins at another node: clients spread over the cluster.
         first = process % len(servers)
         rotated = [*servers[first:], *servers[:first]]
-        jobs.append(Assignment(case.kind, role, rotated, share, case, rate, records))
-    return jobs
+        assignments.append(Assignment(case.kind, role, rotated, share, case, rate, records))
+    return assignments
 
 
 def _counted(count: int, noun: str) -> str:

@@ -1,4 +1,4 @@
-"""Durations, counted so finely that percentiles hold to half a percent, and addable.
+"""A histogram of durations that can be merged, with percentiles exact to half a percent.
 
 Bucket i holds what took from 1.01**i up to 1.01**(i+1) microseconds; the largest is kept as it is.
 """
@@ -21,7 +21,7 @@ class Histogram:
         self._max_s = 0.0
 
     def add(self, seconds: float) -> None:
-        """Count one duration; what is below a microsecond, negative too, counts as one."""
+        """Count one duration; one below a microsecond, even negative, counts as a microsecond."""
         micros = max(seconds * 1e6, 1.0)
         self._counts[int(math.log(micros) * _SCALE)] += 1
         self._sum_s += seconds

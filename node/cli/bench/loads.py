@@ -23,9 +23,9 @@ from .target import Sender, Target
 
 POOL_BYTES = 4 * 1024 * 1024
 UNDER_WAY_MAX = 4096
-"""Appends of a fixed rate under way; beyond it they start late, which their latency includes."""
+"""Limit of appends under way at a fixed rate; further ones start late, which adds to latency."""
 GRACE_S = 30.0
-"""How long readers wait for what was appended in time."""
+"""Time after the end that readers wait for records that were appended in time."""
 
 _DUE = struct.Struct("<d")
 
@@ -53,19 +53,19 @@ def due_times(start: float, rate: float, count: int) -> Iterator[float]:
     return (start + i / rate for i in range(count))
 
 
-async def run_job(
-    job: Assignment, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
+async def run_assignment(
+    assignment: Assignment, open_target: OpenTarget, started: Callable[[], Awaitable[float]]
 ) -> Share:
-    """Prepare, wait for the common start, do the job and return what was counted."""
+    """Prepare, wait for the common start, do the assignment and return its counts."""
     share = Share()
-    targets = _targets(job, open_target)
+    targets = _targets(assignment, open_target)
     try:
         start = await started()
-        begin = start + job.case.warm_up_s
-        window = Window(start, begin, begin + job.case.seconds)
+        begin = start + assignment.case.warm_up_s
+        window = Window(start, begin, begin + assignment.case.seconds)
         cpu_s = time.process_time()
         await asyncio.sleep(start - time.monotonic())
-        await _work(job, targets, window, share)
+        await _Load(assignment, window, share).run(targets)
         share.seconds = time.monotonic() - start
         share.cpu_s = time.process_time() - cpu_s
     finally:
@@ -74,124 +74,143 @@ async def run_job(
     return share
 
 
-def _targets(job: Assignment, open_target: OpenTarget) -> list[Target]:
-    """Producers of a worker share a client; readers are strangers to each other, as in life."""
-    if job.role == "produce":
-        return [open_target(job.servers, job)]
-    rotations = [
-        [*job.servers[i % len(job.servers) :], *job.servers[: i % len(job.servers)]]
-        for i in range(len(job.streams))
-    ]
-    return [open_target(servers, job) for servers in rotations]
+def _targets(assignment: Assignment, open_target: OpenTarget) -> list[Target]:
+    """Return one client for all of a worker's producers, or one for each reader, as in practice."""
+    if assignment.role == "produce":
+        return [open_target(assignment.servers, assignment)]
+    servers = assignment.servers
+    firsts = (i % len(servers) for i in range(len(assignment.streams)))
+    return [open_target([*servers[i:], *servers[:i]], assignment) for i in firsts]
 
 
-async def _work(job: Assignment, targets: list[Target], window: Window, share: Share) -> None:
-    if job.role == "read":
-        one = _follow if job.kind is Kind.TAIL else _catch_up
-        reading = (
-            one(target, stream, job, window, share)
-            for target, stream in zip(targets, job.streams, strict=True)
-        )
-        await asyncio.gather(*reading)
-    elif job.kind is Kind.TAIL:
-        await _feed(targets[0], job, window, share)
-    elif job.kind is Kind.FIXED_RATE:
-        await _pace(targets[0], job, window, share)
-    else:
-        produce = _one_by_one if job.kind is Kind.ONE_IN_FLIGHT else _pipeline
-        await asyncio.gather(*(produce(targets[0], s, job, window, share) for s in job.streams))
+class _Load:
+    """The producers or readers of one assignment, which count into `share`."""
 
+    def __init__(self, assignment: Assignment, window: Window, share: Share) -> None:
+        self._assignment = assignment
+        self._case = assignment.case
+        self._window = window
+        self._share = share
 
-async def _one_by_one(
-    target: Target, stream: str, job: Assignment, window: Window, share: Share
-) -> None:
-    values = values_of(job.case.value_bytes)
-    while (sent_at := time.monotonic()) < window.end:
-        await _append(target, stream, next(values), sent_at, window, share)
+    async def run(self, targets: list[Target]) -> None:
+        kind, streams = self._assignment.kind, self._assignment.streams
+        if self._assignment.role == "read":
+            read = self._follow if kind is Kind.TAIL else self._catch_up
+            await asyncio.gather(*(read(*each) for each in zip(targets, streams, strict=True)))
+        elif kind is Kind.TAIL:
+            await self._feed(targets[0])
+        elif kind is Kind.FIXED_RATE:
+            await self._pace(targets[0])
+        else:
+            produce = self._one_by_one if kind is Kind.ONE_IN_FLIGHT else self._pipeline
+            await asyncio.gather(*(produce(targets[0], stream) for stream in streams))
 
+    async def _one_by_one(self, target: Target, stream: str) -> None:
+        values = values_of(self._case.value_bytes)
+        while (sent_at := time.monotonic()) < self._window.end:
+            await self._append(target, stream, next(values), sent_at)
 
-async def _append(
-    target: Target, stream: str, value: bytes, since: float, window: Window, share: Share
-) -> None:
-    """Append one value; it counts if `since` lies in the measured time."""
-    try:
-        await target.append(stream, value)
-    except Exception as failure:  # whatever the client of the system under test raises
-        share.fail(failure)
-        await asyncio.sleep(0.01)
-        return
-    share.total += 1
-    if window.has(since):
-        share.records += 1
-        share.latencies.add(time.monotonic() - since)
-
-
-async def _pipeline(
-    target: Target, stream: str, job: Assignment, window: Window, share: Share
-) -> None:
-    """Send until the time is up, or for a fill all of `job.records`."""
-    values = values_of(job.case.value_bytes)
-    step = target.values_per_send(job.case.value_bytes)
-    sent = 0
-    async with target.sender(stream) as sender:
-        while sent < job.records if job.records else time.monotonic() < window.end:
-            count = min(step, job.records - sent) if job.records else step
-            await _send(sender, [*islice(values, count)], window, share)
-            sent += count
-
-
-async def _send(
-    sender: Sender, values: list[bytes], window: Window, share: Share, due: float | None = None
-) -> None:
-    """They count when they are acknowledged, or with `due` if that lies in the window."""
-    since = time.monotonic() if due is None else due
-
-    def acknowledged(failure: BaseException | None) -> None:
-        if failure is not None:
-            share.fail(failure, len(values))
+    async def _append(self, target: Target, stream: str, value: bytes, since: float) -> None:
+        """Append one value; it counts if `since` lies in the measured time."""
+        try:
+            await target.append(stream, value)
+        except Exception as failure:  # whatever the client of the system under test raises
+            self._share.fail(failure)
+            await asyncio.sleep(0.01)
             return
-        now = time.monotonic()
-        share.total += len(values)
-        if window.has(now if due is None else due):
-            share.records += len(values)
-            share.latencies.add(now - since)
+        self._count(1, since, time.monotonic() - since)
 
-    await sender.send(values, acknowledged)
+    def _count(self, records: int, at: float, latency_s: float) -> None:
+        """Count records; they are measured if the time `at` lies in the window."""
+        self._share.total += records
+        if self._window.has(at):
+            self._share.records += records
+            self._share.latencies.add(latency_s)
 
+    async def _pipeline(self, target: Target, stream: str) -> None:
+        """Send until the time is up, or for a fill all of the assignment's `records`."""
+        values = values_of(self._case.value_bytes)
+        step = target.values_per_send(self._case.value_bytes)
+        sent, wanted = 0, self._assignment.records
+        async with target.sender(stream) as sender:
+            while sent < wanted if wanted else time.monotonic() < self._window.end:
+                count = min(step, wanted - sent) if wanted else step
+                await self._send(sender, [*islice(values, count)])
+                sent += count
 
-async def _pace(target: Target, job: Assignment, window: Window, share: Share) -> None:
-    """Append at fixed times, whether or not earlier appends are done."""
-    values = values_of(job.case.value_bytes)
-    under_way = asyncio.Semaphore(UNDER_WAY_MAX)
-    tasks: set[asyncio.Task[None]] = set()
+    async def _send(self, sender: Sender, values: list[bytes], due: float | None = None) -> None:
+        """Send values; they count if acknowledged in the window, or with `due` if due in it."""
+        since = time.monotonic() if due is None else due
 
-    def done(task: asyncio.Task[None]) -> None:
-        tasks.discard(task)
-        under_way.release()
+        def acknowledged(failure: BaseException | None) -> None:
+            if failure is not None:
+                self._share.fail(failure, len(values))
+                return
+            now = time.monotonic()
+            self._count(len(values), now if due is None else due, now - since)
 
-    count = round(job.rate * (window.end - window.start))
-    for i, due in enumerate(due_times(window.start, job.rate, count)):
-        await _until(due)
-        await under_way.acquire()
-        stream = job.streams[i % len(job.streams)]
-        task = asyncio.create_task(_append(target, stream, next(values), due, window, share))
-        tasks.add(task)
-        task.add_done_callback(done)
-    await asyncio.gather(*tasks)
+        await sender.send(values, acknowledged)
 
+    async def _pace(self, target: Target) -> None:
+        """Append at fixed times, whether or not earlier appends are done."""
+        values = values_of(self._case.value_bytes)
+        window, rate, streams = self._window, self._assignment.rate, self._assignment.streams
+        under_way = asyncio.Semaphore(UNDER_WAY_MAX)
+        tasks: set[asyncio.Task[None]] = set()
 
-async def _feed(target: Target, job: Assignment, window: Window, share: Share) -> None:
-    """Send to a tail's readers at fixed times, each record with when it was due. They wait for as
-    many of each stream.
-    """
-    values = values_of(job.case.value_bytes)
-    count = job.case.paced_per_stream * len(job.streams)
-    async with AsyncExitStack() as stack:
-        senders = [await stack.enter_async_context(target.sender(each)) for each in job.streams]
-        for i, due in enumerate(due_times(window.start, job.rate, count)):
+        def done(task: asyncio.Task[None]) -> None:
+            tasks.discard(task)
+            under_way.release()
+
+        count = round(rate * (window.end - window.start))
+        for due, stream in zip(due_times(window.start, rate, count), cycle(streams)):
             await _until(due)
-            value = stamped(next(values), due)
-            await _send(senders[i % len(senders)], [value], window, share, due)
+            await under_way.acquire()
+            task = asyncio.create_task(self._append(target, stream, next(values), due))
+            tasks.add(task)
+            task.add_done_callback(done)
+        await asyncio.gather(*tasks)
+
+    async def _feed(self, target: Target) -> None:
+        """Send to a tail's readers at fixed times, each record stamped with when it was due."""
+        values, streams = values_of(self._case.value_bytes), self._assignment.streams
+        count = self._case.paced_per_stream * len(streams)  # what the readers wait for
+        times = due_times(self._window.start, self._assignment.rate, count)
+        async with AsyncExitStack() as stack:
+            senders = [await stack.enter_async_context(target.sender(each)) for each in streams]
+            for due, sender in zip(times, cycle(senders)):
+                await _until(due)
+                await self._send(sender, [stamped(next(values), due)], due)
+
+    async def _follow(self, target: Target, stream: str) -> None:
+        """Read what arrives until all of it is here."""
+        missing = self._assignment.records
+        try:
+            async with (
+                asyncio.timeout(self._window.end + GRACE_S - time.monotonic()),
+                aclosing(target.follow(stream)) as arriving,
+            ):
+                async for values in arriving:
+                    now = time.monotonic()
+                    for value in values:
+                        (due,) = _DUE.unpack_from(value)
+                        self._count(1, due, now - due)
+                    missing -= len(values)
+                    if missing <= 0:
+                        return
+        except TimeoutError:
+            late = TimeoutError(f"{missing} records of {stream} did not reach a reader")
+            self._share.fail(late, missing)
+
+    async def _catch_up(self, target: Target, stream: str) -> None:
+        count, wanted = 0, self._assignment.records
+        async with aclosing(target.read(stream, wanted)) as pages:
+            async for values in pages:
+                count += len(values)
+        self._share.records += count
+        self._share.total += count
+        if count != wanted:
+            self._share.fail(ValueError(f"{stream}: {count} of {wanted} records read"))
 
 
 async def _until(due: float) -> None:
@@ -202,46 +221,3 @@ async def _until(due: float) -> None:
 def stamped(value: bytes, due: float) -> bytes:
     """Return the value with the time it was due in its first eight bytes."""
     return _DUE.pack(due) + value[DUE_BYTES:]
-
-
-async def _follow(
-    target: Target, stream: str, job: Assignment, window: Window, share: Share
-) -> None:
-    """Read what arrives until all of it is here."""
-    missing = job.records
-    try:
-        async with (
-            asyncio.timeout(window.end + GRACE_S - time.monotonic()),
-            aclosing(target.follow(stream)) as arriving,
-        ):
-            async for values in arriving:
-                _count_delivered(values, window, share)
-                missing -= len(values)
-                if missing <= 0:
-                    return
-    except TimeoutError:
-        late = TimeoutError(f"{missing} records of {stream} did not reach a reader")
-        share.fail(late, missing)
-
-
-def _count_delivered(values: Sequence[bytes], window: Window, share: Share) -> None:
-    now = time.monotonic()
-    share.total += len(values)
-    for value in values:
-        (due,) = _DUE.unpack_from(value)
-        if window.has(due):
-            share.records += 1
-            share.latencies.add(now - due)
-
-
-async def _catch_up(
-    target: Target, stream: str, job: Assignment, window: Window, share: Share
-) -> None:
-    count = 0
-    async with aclosing(target.read(stream, job.records)) as pages:
-        async for values in pages:
-            count += len(values)
-    share.records += count
-    share.total += count
-    if count != job.records:
-        share.fail(ValueError(f"{stream}: {count} of {job.records} records read"))

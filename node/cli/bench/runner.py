@@ -10,16 +10,16 @@ import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from .case import Assignment, Case, fill_of, jobs_of
+from .case import Assignment, Case, assignments_of, fill_of
 from .share import Outcome, Share, outcome_of
 from .target import Target
 
 WORKER = (sys.executable, "-P", "-m", "cute_logger.node.cli.bench.worker")
 READY_S = 60.0
 LEAD_S = 0.05
-"""From the word to start to the start: all workers have read it by then."""
+"""Delay from announcing the start to the start, so that all workers have read it."""
 END_S = 120.0
-"""How long after its time a worker may need to finish."""
+"""Time that a worker may need to finish after the case's end."""
 FILL_S = 600.0
 ANSWER_BYTES_MAX = 1 << 20
 
@@ -47,10 +47,14 @@ async def measure(
             share = (await _run([fill], worker, FILL_S))[0]
             if share.errors:
                 raise WorkerFailed(f"the records to be read could not be appended: {share.error}")
-        jobs = jobs_of(case, servers, streams)
-        shares = await _run(jobs, worker, case.warm_up_s + case.seconds + END_S, begins)
+        assignments = assignments_of(case, servers, streams)
+        shares = await _run(assignments, worker, case.warm_up_s + case.seconds + END_S, begins)
         return outcome_of(
-            case, [(job.role, share) for job, share in zip(jobs, shares, strict=True)]
+            case,
+            [
+                (assignment.role, share)
+                for assignment, share in zip(assignments, shares, strict=True)
+            ],
         )
 
 
@@ -69,17 +73,17 @@ async def _streams(case: Case, admin: Target) -> AsyncIterator[list[str]]:
 
 
 async def _run(
-    jobs: Sequence[Assignment],
+    assignments: Sequence[Assignment],
     command: Sequence[str],
     timeout_s: float,
     begins: Callable[[], None] = lambda: None,
 ) -> list[Share]:
-    """Run each job in a process of its own. Raises WorkerFailed, TimeoutError."""
-    workers = [await _start(command) for _ in jobs]
+    """Run each assignment in a process of its own. Raises WorkerFailed, TimeoutError."""
+    workers = [await _start(command) for _ in assignments]
     try:
         async with asyncio.timeout(READY_S):
-            for worker, job in zip(workers, jobs, strict=True):
-                await _tell(worker, json.dumps(job.to_dict()))
+            for worker, assignment in zip(workers, assignments, strict=True):
+                await _tell(worker, json.dumps(assignment.to_dict()))
             for worker in workers:
                 await _line(worker)
         begins()

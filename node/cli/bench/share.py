@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from typing import Any, Self
 
 from .case import Case, Kind
@@ -15,14 +15,14 @@ PERCENTS = (50.0, 90.0, 99.0, 99.9)
 @dataclass(slots=True)
 class Share:
     records: int = 0
-    """Acknowledged or delivered in the measured time."""
+    """Records acknowledged or delivered in the measured time."""
     total: int = 0
-    """The same with warm-up and what came late."""
+    """All records, including those of the warm-up and late ones."""
     errors: int = 0
     error: str | None = None
-    """The first one."""
+    """The first error."""
     seconds: float = 0.0
-    """From the start to the end of the work; longer than asked where the end came late."""
+    """Time from the start to the end of the work; longer than asked if the end came late."""
     cpu_s: float = 0.0
     latencies: Histogram = field(default_factory=Histogram)
 
@@ -31,15 +31,7 @@ class Share:
         self.error = self.error or f"{type(failure).__name__}: {failure}"
 
     def to_dict(self) -> dict[str, Any]:
-        return {
-            "records": self.records,
-            "total": self.total,
-            "errors": self.errors,
-            "error": self.error,
-            "seconds": self.seconds,
-            "cpu_s": self.cpu_s,
-            "latencies": self.latencies.to_dict(),
-        }
+        return asdict(self) | {"latencies": self.latencies.to_dict()}
 
     @classmethod
     def from_dict(cls, shape: dict[str, Any]) -> Self:
@@ -66,7 +58,7 @@ class Outcome:
 
     @property
     def mb_per_s(self) -> float:
-        """10**6 bytes of values."""
+        """Throughput of values, in 10**6 bytes a second."""
         return self.records_per_s * self.case.value_bytes / 1e6
 
     @property
@@ -76,14 +68,14 @@ class Outcome:
 
     @property
     def latency_ms(self) -> dict[str, float] | None:
-        """None for a catch-up, which has none."""
+        """Percentiles and maximum of the latency; None for a catch-up, which has none."""
         if not self.latencies.count:
             return None
         percentiles = {f"p{p:g}": self.latencies.percentile_s(p) * 1000 for p in PERCENTS}
         return percentiles | {"max": self.latencies.max_s * 1000}
 
     def to_dict(self) -> dict[str, Any]:
-        """For programs; the case's settings among them."""
+        """Return the figures and the case's settings, for `--json`."""
         case = self.case
         settings = {
             name: getattr(case, name)

@@ -14,11 +14,11 @@ PAGE_RECORDS = 10_000
 SEND_RECORDS_MAX = 64
 
 Acknowledged = Callable[[BaseException | None], None]
-"""Called once for the values of one `send`, when all are acknowledged, or with what went wrong."""
+"""A callback for one `send`: called once, when all values are acknowledged or with the error."""
 
 
 class Sender(Protocol):
-    """Many values under way, in order. Leaving its context waits for what is under way."""
+    """A pipeline of values, in order. Leaving its context waits for those under way."""
 
     async def send(self, values: Sequence[bytes], acknowledged: Acknowledged) -> None:
         """Accept the values; wait while as much as allowed is under way."""

@@ -36,7 +36,7 @@ from ....storage.filesystem import share_owner
 
 CA_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)
-"""A node whose clock is behind takes a new certificate, too."""
+"""Backdating of certificates, so that a node whose clock is behind accepts a new one."""
 LOOPBACK: Final = frozenset({"localhost", "127.0.0.1", "::1"})
 
 
@@ -59,7 +59,7 @@ class Authority:
 
     @classmethod
     def read(cls, certificate: bytes, key: bytes) -> Self:
-        """Raises ValueError."""
+        """Load a CA from its two PEM files. Raises ValueError."""
         try:
             found = x509.load_pem_x509_certificate(certificate)
         except ValueError as error:
@@ -84,7 +84,7 @@ class Authority:
         }
 
     def certify(self, node: str, hosts: Iterable[str], days: int) -> dict[str, bytes]:
-        """Return the files of a node that is reached by these hosts; they end with the CA's."""
+        """Return the files of a node with these hosts; they expire with the CA at the latest."""
         hosts = {*hosts}
         if hosts & LOOPBACK:
             hosts |= LOOPBACK
@@ -125,7 +125,7 @@ def opened(folder: Path) -> tuple[Authority, bool]:
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
     """Replace each file as a whole, so that nobody reads half of one. Raises OSError.
 
-    Who could read the old one can read the new one.
+    The new file keeps the old one's owner and mode, as far as allowed.
     """
     for name, content in files.items():
         new, old = folder / f".{name}.new", folder / name

@@ -43,7 +43,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
     """Make a certificate and a key for each node, signed by the CA in DIR.
 
     The first time it makes the CA, too. Each node needs ca.pem and its own two files. Keep
-    ca-key.pem to yourself: who has it can pose as any node. Nothing is replaced without --renew.
+    ca-key.pem to yourself: its holder can pose as any node. Nothing is replaced without --renew.
     """
     from ....storage.filesystem import make_folders
     from .authority import opened, write

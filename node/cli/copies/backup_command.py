@@ -12,14 +12,13 @@ from typing import Any
 import click
 
 from ....common.moments import moment_text
-from ....common.units import parse_span_ms
 from ....storage.errors import StorageError
 from ..connect import connected, json_option, on_loop, server_option, urls_of
-from ..output import byte_progress, print_json, print_table
-from ..positions import LocalPath
-from ..recover_command import cluster_of, print_recovery
+from ..output import byte_progress, print_json, print_result, print_table
+from ..positions import LocalPath, span_ms
+from ..recover_command import cluster_of, cluster_option, print_recovery
 from .catalog import UNUSED_S, Backup, BadBackup, load, names_in, newest, prune, time_text
-from .location import BackupLocation, place_at
+from .location import BackupLocation, location_at
 from .options import RestorePointType, told, url_argument
 from .owners import check_predecessors, known_owner, one_owner, owner_option
 from .point_in_time import PointInTimeRestore, RestorePoint, around
@@ -35,13 +34,8 @@ backup.add_command(restore_stream)
 
 
 def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
-    if value is None:
-        return None
-    try:
-        keep_ms = parse_span_ms(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from error
-    if keep_ms < UNUSED_S * 1000:
+    keep_ms = span_ms(ctx, param, value)
+    if keep_ms is not None and keep_ms < UNUSED_S * 1000:
         raise click.BadParameter("at least 1d: a backup that is being made may need what goes")
     return keep_ms
 
@@ -82,30 +76,30 @@ async def create(
 
     began = time.monotonic()
     with told():
-        place = place_at(url)
+        location = location_at(url)
         async with connected(await _followers_first(server)) as client:
             await check_predecessors(client, predecessors)
             calls = BackupCalls(client)
             with byte_progress("copying") as bar:
-                taken = await take(calls, place, bar)
+                taken = await take(calls, location, bar)
             made = taken.backup
-            await calls.note(name=made.label, url=place.url, index=made.index, size=made.bytes)
+            await calls.note(name=made.label, url=location.url, index=made.index, size=made.bytes)
         removed, failure = list[str](), None
         if keep is not None:
             owners = (made.cluster_id, *predecessors)
             try:
-                removed = prune(place, owners, keep, time.time_ns() // 1_000_000)
+                removed = prune(location, owners, keep, time.time_ns() // 1_000_000)
             except StorageError as error:
                 failure = f"the backup is made, but old ones could not all be removed: {error}"
     facts = _facts(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
-    facts["url"] = place.url
+    facts["url"] = location.url
     if as_json:
         print_json(facts)
     else:
         print(
             f"backup {time_text(made.timestamp)} at index {made.index}: {len(made.streams)} streams"
             f", {made.bytes} bytes, {taken.sent_bytes} sent in {time.monotonic() - began:.1f} s"
-            f" to {place.url}"
+            f" to {location.url}"
         )
         if removed:
             print(f"{len(removed)} older backups removed")
@@ -114,7 +108,7 @@ async def create(
 
 
 async def _followers_first(server: str | None) -> str:
-    """Return the nodes to ask, those first that have less to do than the leader."""
+    """Return the nodes to ask, followers first: they have less to do than the leader."""
     async with connected(server) as client:
         nodes = (await client.cluster()).nodes
     followers = [node.http for node in nodes if node.connected and node.state == "follower"]
@@ -129,12 +123,12 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
     """List the backups at URL, the oldest first. Exit status 1 if one cannot be read."""
     found, damages = [], []
     with told():
-        place = place_at(url)
-        if place.url.startswith("/") and not os.path.isdir(place.url):
-            raise BadBackup(f"there is no folder {place.url}")
-        for name in _names(place, cluster_id):
+        location = location_at(url)
+        if location.url.startswith("/") and not os.path.isdir(location.url):
+            raise BadBackup(f"there is no folder {location.url}")
+        for name in _names(location, cluster_id):
             try:
-                found.append(load(place, name))
+                found.append(load(location, name))
             except BadBackup as error:
                 damages.append(str(error))
     if as_json:
@@ -145,15 +139,15 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
             for each in found
         ]
         print_table(("TIME", "INDEX", "STREAMS", "BYTES", "CLUSTER"), rows)
-        for damage in damages or ([] if found else [f"there is no backup at {place.url}"]):
+        for damage in damages or ([] if found else [f"there is no backup at {location.url}"]):
             click.echo(f"cute: {damage}", err=True)
     if damages:
         sys.exit(1)
 
 
-def _names(place: BackupLocation, cluster_id: str | None) -> list[str]:
+def _names(location: BackupLocation, cluster_id: str | None) -> list[str]:
     """Return the backups that are meant, the oldest first. Raises BadBackup."""
-    return names_in(place, *([known_owner(place, cluster_id)] if cluster_id else []))
+    return names_in(location, *([known_owner(location, cluster_id)] if cluster_id else []))
 
 
 def _facts(backup: Backup) -> dict[str, object]:
@@ -181,19 +175,20 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
     known: dict[str, Any] = {}
     sound, damages = 0, []
     with told(), byte_progress("verifying") as bar:
-        place = place_at(url)
-        for name in reversed(_names(place, cluster_id)):
+        location = location_at(url)
+        for name in reversed(_names(location, cluster_id)):
             try:
-                check(place, load(place, name), bar, known)
+                check(location, load(location, name), bar, known)
                 sound += 1
             except BadBackup as error:
                 damages.append({"backup": name, "reason": str(error)})
                 if not as_json:
                     bar.print(f"damage\t{name}\t{error}")
-    if as_json:
-        print_json({"sound": sound, "damages": damages})
-    else:
-        print(f"{sound} backups can be restored, {len(damages)} cannot")
+    print_result(
+        {"sound": sound, "damages": damages},
+        f"{sound} backups can be restored, {len(damages)} cannot",
+        as_json=as_json,
+    )
     if damages or not sound:
         sys.exit(1)
 
@@ -211,12 +206,7 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
     help="An empty folder, or a new one.",
 )
 @click.option("--id", "node", metavar="ID", required=True, help="The node whose data it becomes.")
-@click.option(
-    "--cluster",
-    metavar="n1=HOST:PORT,…",
-    required=True,
-    help="Raft addresses of the new cluster's nodes, this one included.",
-)
+@cluster_option
 @click.option(
     "--until",
     type=RestorePointType(),
@@ -252,17 +242,17 @@ def restore(
     if until is not None and until.stream is None:
         print(f"restoring what there was until {moment_text(until.timestamp)}", file=sys.stderr)
     with told():
-        place = place_at(url)
-        owner = known_owner(place, cluster_id) if cluster_id else one_owner(place)
+        location = location_at(url)
+        owner = known_owner(location, cluster_id) if cluster_id else one_owner(location)
     with told(), byte_progress("restoring") as bar:
         if until is not None:
-            backup, later = around(place, owner, until)
+            backup, later = around(location, owner, until)
         else:
-            backup, later = newest(place, owner), None
+            backup, later = newest(location, owner), None
         roll_forward = None
         if until is not None and later is not None:
-            roll_forward = PointInTimeRestore(place, backup, later, until)
-        done = build(place, backup, data.rstrip("/"), node, addresses, bar, roll_forward)
+            roll_forward = PointInTimeRestore(location, backup, later, until)
+        done = build(location, backup, data.rstrip("/"), node, addresses, bar, roll_forward)
     lacking = sorted(roll_forward.lacking) if roll_forward is not None else []
     if as_json:
         print_json(asdict(done) | {"backup": _facts(backup), "lacking": lacking})

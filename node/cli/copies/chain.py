@@ -1,4 +1,4 @@
-"""Checks the batches of a stream on their way into a backup and out of it."""
+"""The check of a stream's batches on their way into a backup and out of it."""
 
 from __future__ import annotations
 
@@ -12,21 +12,21 @@ from .catalog import BadBackup
 
 
 class Link(NamedTuple):
-    """The end that the next batch has to follow; None is not known."""
+    """The end that the next batch has to follow; None where it is unknown."""
 
     next_offset: int | None
     digest: bytes | None
 
 
 class Chain:
-    """Offsets without a gap, and each batch with the digest of the one before."""
+    """A check that offsets have no gap, and each batch has the digest of the one before."""
 
     def __init__(self, link: Link) -> None:
         self.link = link
 
     @classmethod
     def from_offset(cls, base_offset: int) -> Chain:
-        """Begin with the first segment there is of a stream."""
+        """Return a chain that begins at a stream's oldest segment."""
         return cls(Link(base_offset, None if base_offset else CHAIN_START))
 
     def take(self, data: bytes, name: str) -> int:
@@ -43,12 +43,12 @@ class Chain:
         return end
 
     def skip(self, before: Link, behind: Link, name: str) -> None:
-        """Go over what was checked already: it follows `before`."""
+        """Skip bytes that were checked already, which lead from `before` to `behind`."""
         self._follow(before, name)
         self.link = behind
 
     def end_segment(self, seam: Compacted | None, name: str) -> None:
-        """A segment is over; `seam` says what follows one that compaction made."""
+        """End a segment; `seam` says what follows one that compaction made."""
         if seam is not None:
             self._follow(Link(self.link.next_offset, seam.digest), name)
             self.link = self.link._replace(digest=seam.bridge)
@@ -56,5 +56,5 @@ class Chain:
     def _follow(self, found: Link, name: str) -> None:
         for wanted, came in zip(self.link, found, strict=True):
             if None not in (wanted, came) and wanted != came:
-                place = f"offset {self.link.next_offset}"
-                raise BadBackup(f"{name} does not continue what is before {place}")
+                offset = self.link.next_offset
+                raise BadBackup(f"{name} does not continue what is before offset {offset}")

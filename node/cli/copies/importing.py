@@ -1,6 +1,4 @@
-"""Appends records that stand in lines of JSON; what an import before this one has appended stays
-as it is.
-"""
+"""Appending records from lines of JSON, without repeating those of an earlier import."""
 
 from __future__ import annotations
 
@@ -29,17 +27,17 @@ class NoRecord(ValueError):
 
 
 class Importing:
-    """Appends batches, each under a key that all lines up to its first record make.
+    """An import. Each batch's idempotency key is a digest of all lines up to its first record.
 
-    So a repeat finds each batch again, whether it ends earlier or later this time: an input that
-    pauses, or ends, ends a batch.
+    So a repeat finds each batch again, even if it ends earlier or later this time: a batch ends
+    when the input pauses or ends.
     """
 
     def __init__(self, client: AsyncClient, stream: str, count_more: Counter) -> None:
         self.count = 0
-        """Records that are in."""
+        """Count of records that are in the stream."""
         self.repeated = 0
-        """Records that were in already, which `count` has, too."""
+        """Count of those that were there already."""
         self._client = client
         self._stream = stream
         self._count_more = count_more
@@ -49,7 +47,7 @@ class Importing:
         self._batch: list[Record | bytes | str] = []
         self._size = 0
         self._ahead = range(0)
-        """Offsets of what an import before this one has behind the last record that both have."""
+        """Offsets that an earlier import appended beyond the last record matched so far."""
 
     @contextmanager
     def accounted(self) -> Iterator[None]:
@@ -171,8 +169,9 @@ def _take_texts(shape: dict[str, object], line: bytes) -> None:
 
 
 def _check_time(ms: object) -> None:
-    """Raise ValueError for what seems to be seconds. A record with an offset was in a stream, and
-    its time with it.
+    """Raise ValueError for a time that seems to be in seconds.
+
+    Called only for records without an offset: the others come from a stream, with their times.
     """
     if isinstance(ms, int) and is_doubtful(ms):
         wanted = 'ms since 1970 are wanted, or seconds as "@1735045200"'

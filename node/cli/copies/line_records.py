@@ -1,4 +1,4 @@
-"""Records out of the lines that `cute produce` reads; what people may not expect is told."""
+"""Records from the lines that `cute produce` reads, with warnings about surprises."""
 
 from __future__ import annotations
 
@@ -16,21 +16,20 @@ _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
 
 
 class LineRecords:
-    """Makes records of lines in their order; what it says goes to stderr, once each."""
+    """A converter of lines to records, in order. Each warning goes to stderr once."""
 
     def __init__(self, separator: bytes | None, file: str, *, is_raw: bool) -> None:
-        """With `separator` a line is KEY SEPARATOR VALUE. `file` is where they are from."""
+        """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE."""
         self.forms: list[str] = []
-        """Names of what was undone in the input: `lines_of` fills it."""
+        """Names of the encodings that were undone in the input; `lines_of` fills it."""
         self._separator = separator
         self._file = file
         self._is_raw = is_raw
         self._is_windows: bool | None = None
-        """Most lines that came first end with b"\\r\\n", though not those within a field of CSV;
-        None before there were any.
-        """
+        """Whether most of the first lines end with b"\\r\\n" (those within a field of CSV do not);
+        None before the first line."""
         self._has_return = self._has_empty = False
-        """Whether the first one was told."""
+        """Whether the first carriage return, and the first empty line, were reported."""
         self._count = 0
         self._keyless = 0
 
@@ -43,7 +42,7 @@ class LineRecords:
         return [*lines]
 
     def finish(self) -> None:
-        """Say what can be counted only at the end."""
+        """Report what can be counted only at the end."""
         if self._keyless > 1:
             _say(f"{self._keyless} lines had no separator: their records have no key")
 

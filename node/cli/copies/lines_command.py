@@ -15,7 +15,7 @@ from itertools import count
 import click
 
 from ..connect import connected, json_option, on_loop, server_option
-from ..lines import lines_of, opened, retyped, tell_place
+from ..lines import lines_of, opened, retyped, tell_file
 from ..output import print_json, progress
 from ..positions import LocalPath
 from ..read_command import FORMATS, partitions_of
@@ -24,7 +24,7 @@ from .other_forms import Form, form_of
 from .rows import rows_of, rows_option
 
 _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
-"""Programs for what `lines_of` takes and others do not."""
+"""Programs that undo the encodings which `lines_of` understands and other tools do not."""
 
 
 @click.command("export", epilog="Example: cute export orders > orders.jsonl")
@@ -48,7 +48,7 @@ async def export(stream: str, server: str | None) -> None:
                         exported += len(page.records)
                         count_more(len(page.records), len(text))
     sys.stdout.buffer.flush()
-    tell_place(exported)
+    tell_file(exported)
 
 
 @click.command("import", epilog="Example: cute import orders orders.jsonl")
@@ -99,7 +99,7 @@ async def _add(
     forms: list[str],
     is_rows: bool,
 ) -> None:
-    """Import a line, or say what it is, and what to type instead. `text` are the lines around."""
+    """Import a line, or say what it is and what to type instead. `text` is its context."""
     is_first = not importing.has_begun
     try:
         await importing.add(line)

@@ -1,7 +1,7 @@
-"""Where backups are kept: a folder, or object storage that `fsspec` knows.
+"""Backup locations: a folder, or object storage that `fsspec` knows.
 
-Files have names relative to the place, with "/" between their parts. One that is there is whole,
-and durable; it is never written again. Everything blocks and may be called by several threads.
+Files have names relative to the location, with "/" between their parts. A file that exists is whole
+and durable, and is never written again. Every method blocks, and may be called by several threads.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from ...setting_values import parse_path
 
 PARTIAL_SUFFIX = ".partial"
 _HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")
-"""Storage where folders need not be made, and buckets are not ours to make."""
+"""Schemes of storage that needs no folders, and whose buckets are not ours to make."""
 _NOISE = re.compile(
     r"An error occurred \(.*?\) when .*?: |\?list-type=[^\" ]*"
     r"|Parameter validation failed:\s*|: Bucket name must match.*"
 )
-"""Words of Amazon's library around what it has to say."""
+"""Boilerplate in the error messages of Amazon's library."""
 SYNC_BYTES = 1 << 20
-"""Bytes per fsync: one of a node on the same disk waits behind all that is being written."""
+"""Bytes per fsync: the fsync of a node on the same disk waits behind all unsynced writes."""
 
 
-class NoPlace(StorageError):
-    """Backups cannot be kept there: it is no such place, or what it needs is not installed."""
+class InvalidLocation(StorageError):
+    """The URL names no usable location, or a package that it needs is not installed."""
 
 
-class BadPlace(StorageError):
-    """Backups cannot be reached; the message says where, and why."""
+class UnreachableLocation(StorageError):
+    """The location cannot be reached; the message says which, and why."""
 
 
 class BackupLocation(Protocol):
@@ -57,25 +57,27 @@ class BackupLocation(Protocol):
         ...
 
 
-def place_at(url: str) -> BackupLocation:
-    """Raises NoPlace."""
+def location_at(url: str) -> BackupLocation:
+    """Return the location that `url` names. Raises InvalidLocation."""
     scheme, is_url, rest = url.strip().partition("://")
     scheme = scheme.lower()
     if not is_url or scheme == "file":
         return Folder(_folder_of(url.strip(), rest if is_url else None))
     if scheme in ("http", "https"):
         server = f"{scheme}://{rest.partition('/')[0]}"
-        raise NoPlace(f"{url}: s3://bucket/folder is wanted, with AWS_ENDPOINT_URL={server}")
+        raise InvalidLocation(
+            f"{url}: s3://bucket/folder is wanted, with AWS_ENDPOINT_URL={server}"
+        )
     try:
         import fsspec
     except ImportError as error:
-        raise NoPlace(f"{url} is no folder; s3://… needs `pip install s3fs`") from error
+        raise InvalidLocation(f"{url} is no folder; s3://… needs `pip install s3fs`") from error
     try:
         system, root = fsspec.url_to_fs(f"{scheme}://{rest}")
     except (ImportError, ValueError) as error:
-        raise NoPlace(f"{url}: {error}") from error
+        raise InvalidLocation(f"{url}: {error}") from error
     if not root.strip("/"):
-        raise NoPlace(f"{url} names no bucket: s3://bucket/folder is wanted")
+        raise InvalidLocation(f"{url} names no bucket: s3://bucket/folder is wanted")
     return ObjectStorage(f"{scheme}://{rest.rstrip('/')}", system, root)
 
 
@@ -84,14 +86,14 @@ def _folder_of(url: str, rest: str | None) -> str:
     if rest is not None:
         rest = unquote(rest.removeprefix("localhost"))
         if not rest.startswith("/"):
-            raise NoPlace(f"{url} names another machine: file:///folder is wanted")
+            raise InvalidLocation(f"{url} names another machine: file:///folder is wanted")
     try:
         path = os.path.abspath(parse_path(url if rest is None else rest))
     except ValueError as error:
         wanted = "wanted is a folder, mounted if it is elsewhere, or s3://bucket/folder"
-        raise NoPlace(f"{url} is no folder on this machine: {wanted}") from error
+        raise InvalidLocation(f"{url} is no folder on this machine: {wanted}") from error
     if os.path.exists(path) and not os.path.isdir(path):
-        raise NoPlace(f"{path} is a file: a folder is wanted")
+        raise InvalidLocation(f"{path} is a file: a folder is wanted")
     return path
 
 
@@ -137,7 +139,7 @@ class Folder:
 
 
 class ObjectStorage:
-    """Asks for nothing but files below the place: there may be no rights to anything else."""
+    """A location in object storage. It touches only files below its URL, where it has rights."""
 
     def __init__(self, url: str, system: Any, root: str) -> None:
         self.url = re.sub("//[^/]*@", "//", url)
@@ -147,10 +149,10 @@ class ObjectStorage:
 
     @contextmanager
     def _told(self) -> Iterator[None]:
-        """Raise what any of the systems raises as BadPlace, but for FileNotFoundError."""
+        """Raise any error of the storage library as UnreachableLocation, except a missing file."""
         try:
             yield
-        except (FileNotFoundError, BadPlace):
+        except (FileNotFoundError, UnreachableLocation):
             raise
         except Exception as error:
             reason = _NOISE.sub("", str(error))
@@ -159,12 +161,12 @@ class ObjectStorage:
                 reason = f"refused ({reason.rstrip('.')}); it takes {rights}"
             elif type(error).__name__ == "NoCredentialsError":
                 reason = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
-            raise BadPlace(f"{self.url}: {reason or type(error).__name__}") from error
+            raise UnreachableLocation(f"{self.url}: {reason or type(error).__name__}") from error
 
     def _check_bucket(self) -> None:
-        """Something was not found. Raises BadPlace if it can only have been the bucket."""
+        """Raise UnreachableLocation if a "not found" can only mean the bucket."""
         if _HAS_BUCKETS.match(self.url):
-            raise BadPlace(f"{self.url}: there is no such bucket") from None
+            raise UnreachableLocation(f"{self.url}: there is no such bucket") from None
 
     def sizes(self, folder: str = "") -> dict[str, int]:
         with self._told():
@@ -183,7 +185,7 @@ class ObjectStorage:
         try:
             with self._told():
                 data: bytes = self._system.cat_file(f"{self._root}/{name}")
-        except BadPlace:
+        except UnreachableLocation:
             # Amazon refuses a file that is not there, to whoever may not list the whole bucket.
             if name in self.sizes(name.rpartition("/")[0]):
                 raise

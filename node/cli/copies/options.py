@@ -16,14 +16,14 @@ from .point_in_time import RestorePoint
 url_argument = click.argument("url", metavar="URL")
 
 _EARLIEST_MS = 10**12
-"""2001. A number below it is a time in seconds, or a date without its dashes."""
+"""The year 2001. A smaller number is a time in seconds, or a date without its dashes."""
 _LATEST_MS = 253_402_200_000_000
 """The year 9999, the last that a backup's name can have."""
 
 
 @contextmanager
 def told() -> Iterator[None]:
-    """Say in a line what is wrong with a backup or a folder."""
+    """Turn errors about a backup or a folder into one-line messages."""
     try:
         yield
     except FolderLocked as error:

@@ -1,4 +1,4 @@
-"""Lines that `cute import` does not take: what they are, and what makes records of them."""
+"""Input that `cute import` does not take: its format, and the command that converts it."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from .rows import columns_in, first_value
 class Form(NamedTuple):
     name: str
     program: str = ""
-    """Makes of the whole input what `command` takes; without one, that takes it as it is."""
+    """A filter that converts the whole input for `command`; empty if none is needed."""
     command: str = "import"
-    """Nothing where there is no help."""
+    """The `cute` command that takes the input; empty if there is none."""
     is_rows: bool = False
     """Whether `command` takes it with `--rows`."""
 
@@ -23,7 +23,7 @@ FIELDS: Final = frozenset(
     {"stream", "offset", "timestamp", "key", "key_b64", "value", "value_b64"}
     | {"headers", "header_list"}
 )
-"""The names that a record's fields have."""
+"""The names of a record's fields."""
 
 _OBJECTS: Final = {
     frozenset({"topic", "partition", "payload"}): Form(
@@ -41,7 +41,7 @@ _OBJECTS: Final = {
     ),
     frozenset({"records"}): Form("it is an answer of the HTTP API", "jq -c '.records[]'"),
 }
-"""Forms by the fields that tell them from others."""
+"""Forms by the fields that identify them."""
 _OTHER_OBJECT: Final = Form("it is an object with other fields", command="produce")
 _LAID_OUT: Final = Form("it is JSON, but not one object a line", is_rows=True)
 _NOT_UTF8: Final = Form("it is not UTF-8, but perhaps what Windows saves", is_rows=True)
@@ -55,10 +55,10 @@ _CONTAINER_TEXT: Final = Form(
 
 
 def form_of(line: bytes, *, is_first: bool, text: bytes = b"") -> Form | None:
-    """Return what a line is that is no record; None if it is one with a mistake.
+    """Return the format of a line that is no record; None if it is a record with a mistake.
 
-    `text` is what came so far, from this line on. Behind other records only that helps which leaves
-    records as they are.
+    `text` is the input so far, from this line on. After other records, a command is suggested only
+    if it leaves those unchanged.
     """
     form = _form_of(line, is_first=is_first)
     if form in (_LAID_OUT, _NOT_UTF8) and not is_first:
@@ -69,7 +69,7 @@ def form_of(line: bytes, *, is_first: bool, text: bytes = b"") -> Form | None:
 
 
 def _form_of_values(form: Form, text: bytes) -> Form:
-    """Return what takes JSON whose first value has these fields."""
+    """Return the form that fits JSON by the fields of its first value."""
     value = first_value(text)
     if value is None or _is_record(value):
         return form

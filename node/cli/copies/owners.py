@@ -1,4 +1,4 @@
-"""The cluster whose backups are meant, where several keep theirs in one place."""
+"""Choosing the cluster whose backups are meant, where several share a location."""
 
 from __future__ import annotations
 
@@ -35,9 +35,9 @@ def owner_option(command: Callable[P, T]) -> Callable[P, T]:
     )(command)
 
 
-def known_owner(place: BackupLocation, beginning: str) -> str:
-    """Return the id of the one cluster with backups there whose id begins so. Raises BadBackup."""
-    owners = {owner for name in names_in(place) if (owner := owner_of(name)) is not None}
+def known_owner(location: BackupLocation, beginning: str) -> str:
+    """Return the one cluster id at the location that has this prefix. Raises BadBackup."""
+    owners = {owner for name in names_in(location) if (owner := owner_of(name)) is not None}
     found = sorted(owner for owner in owners if owner.startswith(beginning))
     if beginning in found or len(found) == 1:
         return beginning if beginning in found else found[0]
@@ -45,37 +45,37 @@ def known_owner(place: BackupLocation, beginning: str) -> str:
     if not found:
         there = f"; there are those of {', '.join(sorted(owners))}" if owners else ""
         reason = f"there is no backup of cluster {beginning}{there}"
-    raise BadBackup(f"{place.url}: {reason}")
+    raise BadBackup(f"{location.url}: {reason}")
 
 
-def one_owner(place: BackupLocation) -> str:
+def one_owner(location: BackupLocation) -> str:
     """Return the id of the cluster whose backups are there; ask if there are several.
 
     Raises BadBackup if there is none, click.UsageError if nobody can be asked.
     """
     names = defaultdict[str, list[str]](list)
-    for name in names_in(place):
+    for name in names_in(location):
         if (owner := owner_of(name)) is not None:
             names[owner].append(name)
     if not names:
-        raise BadBackup(f"there is no backup at {place.url}")
+        raise BadBackup(f"there is no backup at {location.url}")
     if len(names) == 1:
         return next(iter(names))
-    choices = "\n".join(f"  {owner}  {_summary(place, found)}" for owner, found in names.items())
-    told = f"{place.url} has backups of {len(names)} clusters:\n{choices}"
+    choices = "\n".join(f"  {owner}  {_summary(location, found)}" for owner, found in names.items())
+    told = f"{location.url} has backups of {len(names)} clusters:\n{choices}"
     if not sys.stdin.isatty():
         raise click.UsageError(f"{told}\nSay which one is meant: --cluster-id ID")
     click.echo(told, err=True)
     wanted: str = click.prompt("The id of the one to restore, or how it begins", err=True)
-    return known_owner(place, wanted.strip())
+    return known_owner(location, wanted.strip())
 
 
-def _summary(place: BackupLocation, names: list[str]) -> str:
-    """Say what people know a cluster by."""
+def _summary(location: BackupLocation, names: list[str]) -> str:
+    """Describe a cluster by its newest readable backup: time, nodes, streams."""
     for name in reversed(names):
         with suppress(BadBackup):
-            newest = load(place, name)
-            members = state_of(place, newest).machine.members or Config(())
+            newest = load(location, name)
+            members = state_of(location, newest).machine.members or Config(())
             nodes = ", ".join(f"{each.id} {each.host}:{each.port}" for each in members.members)
             streams = sorted({whole_of(each) for each in newest.streams if each[0] != "_"})
             told = ", ".join(streams[:_STREAMS_TOLD])
@@ -85,7 +85,7 @@ def _summary(place: BackupLocation, names: list[str]) -> str:
 
 
 async def check_predecessors(client: AsyncClient, wanted: Collection[str]) -> None:
-    """Raises click.UsageError if the cluster does not come from all of them."""
+    """Raise click.UsageError unless the cluster was restored from all of `wanted`."""
     if not wanted:
         return
     from ....client import UnknownStream

@@ -1,9 +1,9 @@
-"""Goes on from a restored backup to a moment behind it, with what the next backup has.
+"""Point-in-time restore: a backup, rolled forward with the records of the next backup.
 
-To the earlier backup's state come the records of all entries of the log up to the moment. The rest
+The earlier backup's state gets the records of all Raft entries up to the restore point. The rest
 stays as it was: groups' offsets, settings, and what was deleted or trimmed since, which is there
 again. A stream cannot go on where the next backup lacks records, because they were trimmed or
-compacted, or the stream deleted: it ends there, and is named.
+compacted, or the stream deleted: it ends there, and is reported.
 """
 
 from __future__ import annotations
@@ -24,9 +24,8 @@ from .location import BackupLocation
 
 
 class RestorePoint(NamedTuple):
-    """A time, ms since the epoch, behind which nothing is wanted; or a stream's offset, from which
-    on nothing is.
-    """
+    """The end of a restore: the last time wanted, ms since the Unix epoch, or a stream's first
+    offset that is not wanted."""
 
     timestamp: int = 0
     stream: str | None = None
@@ -35,11 +34,11 @@ class RestorePoint(NamedTuple):
     def __str__(self) -> str:
         return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
 
-    def is_behind(self, place: BackupLocation, name: str) -> bool:
-        """Does the backup `name` have nothing that is not wanted?"""
+    def is_behind(self, location: BackupLocation, name: str) -> bool:
+        """Return whether everything in the backup `name` lies before this point."""
         if self.stream is None:
             return name < f"backups/{time_text(self.timestamp + 1)}"
-        stream = state_of(place, load(place, name)).machine.streams.get(self.stream)
+        stream = state_of(location, load(location, name)).machine.streams.get(self.stream)
         return stream is None or stream.next_offset <= self.offset
 
     def is_before(self, stream: str, batch: Batch) -> bool:
@@ -49,32 +48,33 @@ class RestorePoint(NamedTuple):
 
 
 def around(
-    place: BackupLocation, cluster_id: str, moment: RestorePoint
+    location: BackupLocation, cluster_id: str, point: RestorePoint
 ) -> tuple[Backup, Backup | None]:
-    """Return the cluster's newest backup from before the moment, and the next one, if there is one.
+    """Return the cluster's newest backup from before the point, and the next one, if any.
+
     Raises BadBackup.
     """
     later: str | None = None
-    for name in reversed(names_in(place, cluster_id)):
-        if not moment.is_behind(place, name):
+    for name in reversed(names_in(location, cluster_id)):
+        if not point.is_behind(location, name):
             later = name
-        elif later is not None or moment.stream is None:
-            return load(place, name), load(place, later) if later is not None else None
-    if later is None and moment.stream is not None:
-        raise BadBackup(f"no backup at {place.url} has the record {moment}")
-    raise BadBackup(f"{place.url} has no backup from before {moment}")
+        elif later is not None or point.stream is None:
+            return load(location, name), load(location, later) if later is not None else None
+    if later is None and point.stream is not None:
+        raise BadBackup(f"no backup at {location.url} has the record {point}")
+    raise BadBackup(f"{location.url} has no backup from before {point}")
 
 
 class PointInTimeRestore:
     def __init__(
-        self, place: BackupLocation, backup: Backup, later: Backup, moment: RestorePoint
+        self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
     ) -> None:
         self.lacking: set[str] = set()
-        """The streams that may end too early."""
-        self._place = place
+        """Names of the streams that may end too early."""
+        self._location = location
         self._backup = backup
-        self._moment = moment
-        self._then = state_of(place, later).machine
+        self._point = point
+        self._then = state_of(location, later).machine
         self._names = {stream.id: name for name, stream in self._then.streams.items()}
         new = set(later.pieces) - set(backup.pieces)
         parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
@@ -82,28 +82,28 @@ class PointInTimeRestore:
         self._pieces = sorted(each for each in parsed if not each[0].segment.generation)
 
     def _batches(self) -> Iterator[tuple[int, Batch]]:
-        """Yield all that came since, stream by stream; a few that were there already, too."""
+        """Yield the later backup's batches from after the earlier one, stream by stream."""
         for piece, name in self._pieces:
-            for batch in parse_all(read_checked(self._place, name))[0]:
+            for batch in parse_all(read_checked(self._location, name))[0]:
                 if batch.index > self._backup.index:
                     yield piece.stream, batch
 
     def _end(self) -> int | None:
-        """Return the index of the first entry that is not wanted; None: all are."""
+        """Return the Raft index of the first entry that is not wanted; None if all are."""
         return min(
             (
                 batch.index
                 for stream, batch in self._batches()
-                if self._moment.is_before(self._names[stream], batch)
+                if self._point.is_before(self._names[stream], batch)
             ),
             default=None,
         )
 
     def append_to(self, recovered: Recovered) -> None:
-        """Blocks. Raises BadBackup, OSError."""
+        """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
         machine, end = recovered.machine, self._end()
-        if end is None and self._moment.stream is not None:
-            raise BadBackup(f"no backup has the record {self._moment} any more")
+        if end is None and self._point.stream is not None:
+            raise BadBackup(f"no backup has the record {self._point} any more")
         keys = {
             (stream.id, appended.first_offset): key
             for stream in self._then.streams.values()
@@ -112,7 +112,7 @@ class PointInTimeRestore:
         ids = {stream.id: stream.name for stream in machine.streams.values()}
         self.lacking = {name for number, name in ids.items() if number not in self._names}
         unwanted: dict[int, int] = {}
-        """Where they begin, by stream."""
+        """First unwanted offset by stream number."""
         last = (machine.applied_index, machine.applied_term)
         for number, batch in self._batches():
             if end is not None and batch.index >= end:

@@ -1,8 +1,8 @@
-"""Makes the data folder of a new cluster's first node out of a backup, and checks backups.
+"""Restoring a backup as the data folder of a new cluster's first node, and verifying backups.
 
-All of it is built in DIR/restoring, where no node looks, and checked on the way. Then it moves into
-its place, with the file that makes a data folder of it last: a node that is started before that
-refuses the folder, and the same command begins again.
+Everything is built and checked in DIR/restoring, where no node looks. Then it is moved into place,
+with the format file last: a node that is started before that refuses the folder, and the same
+command begins again.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from .point_in_time import PointInTimeRestore
 
 BUILDING = "restoring"
 _PARTS = ("checkpoint", "wal", "streams", "node", FORMAT_NAME)
-"""Parts of a data folder, in the order in which they get their place."""
+"""Parts of a data folder, in the order in which they are moved into place."""
 READS_AHEAD = 3
 
 
 def build(
-    place: BackupLocation,
+    location: BackupLocation,
     backup: Backup,
     path: str,
     node: str,
@@ -48,7 +48,7 @@ def build(
 ) -> Recovery:
     """Make the folder `path` the data of `node`, which begins a new cluster with the others.
 
-    `roll_forward`: what comes behind the backup.
+    `roll_forward` adds the records from after the backup.
 
     Blocks. Raises WrongFormat if something is there, BadBackup, StorageError, OSError.
     """
@@ -57,8 +57,8 @@ def build(
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
         _clear(files, path)
         with DataFolder.open(building, node, files) as folder:
-            state = state_of(place, backup)
-            for stream, segment, data in contents(place, backup, state.logs, bar, {}):
+            state = state_of(location, backup)
+            for stream, segment, data in contents(location, backup, state.logs, bar, {}):
                 _append(files, folder.stream_folder(stream), segment, data)
             Wal.open(folder.wal_folder, files=files).close()
             checkpoint.save(files, building, state.sections)
@@ -66,7 +66,7 @@ def build(
         with closing(open_folder(config, files)) as recovered:
             if roll_forward is not None:
                 roll_forward.append_to(recovered)
-            done = bootstrap_anew(recovered, cluster, f"{place.url}/{backup.label}", files=files)
+            done = bootstrap_anew(recovered, cluster, f"{location.url}/{backup.label}", files=files)
         for name in _PARTS:
             files.rename(f"{building}/{name}", f"{path}/{name}")
             files.sync_folder(path)
@@ -87,7 +87,7 @@ def _clear(files: FileSystem, path: str) -> None:
             files.remove(f"{path}/{name}")
         else:
             files.remove_folder(f"{path}/{name}")
-    if BUILDING in names:  # last: by it the others are known
+    if BUILDING in names:  # last: it marks the others as leftovers of ours
         files.sync_folder(path)
         files.remove_folder(f"{path}/{BUILDING}")
 
@@ -105,31 +105,32 @@ def _append(files: FileSystem, folder: str, segment: SegmentName, data: bytes) -
 
 
 def check(
-    place: BackupLocation, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]
+    location: BackupLocation, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]
 ) -> None:
     """Read all of a backup as it would be restored, but for the pieces that are `known`.
 
     Raises BadBackup.
     """
-    for _ in contents(place, backup, state_of(place, backup).logs, bar, known):
+    for _ in contents(location, backup, state_of(location, backup).logs, bar, known):
         pass
 
 
 def contents(
-    place: BackupLocation,
+    location: BackupLocation,
     backup: Backup,
     logs: Mapping[int, LogState],
     bar: ByteBar,
     known: dict[str, tuple[Link, Link]],
 ) -> Iterator[tuple[int, SegmentName, bytes]]:
-    """Yield the bytes of all segments in order, checked, without the pieces that are `known`: what
-    these follow, and what follows them. Raises BadBackup.
+    """Yield the checked bytes of all segments in order. Raises BadBackup.
+
+    Pieces in `known` are skipped; it has the links before and behind each piece that was checked.
     """
     pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
     for name in backup.pieces:
         piece = Piece.parse(name)
         if piece is None:
-            raise BadBackup(f"{place.url}/{name} is nothing that a backup has")
+            raise BadBackup(f"{location.url}/{name} is nothing that a backup has")
         pieces[piece.stream, piece.segment].append((piece, name))
     segments = [
         (stream, name, _whole(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"))
@@ -138,7 +139,7 @@ def contents(
     ]
     wanted = [name for _, _, names in segments for name in names if name not in known]
     bar.begin(sum(piece.end - piece.start for piece in map(Piece.parse, wanted) if piece))
-    data_of = _read_ahead(place, wanted)
+    data_of = _read_ahead(location, wanted)
     chains = {
         stream: Chain.from_offset(log.segments[0][0])
         for stream, log in logs.items()
@@ -152,7 +153,7 @@ def contents(
                 continue
             before, data = chain.link, next(data_of)
             if chain.take(data, name) != len(data):
-                raise BadBackup(f"{place.url}/{name} ends in the middle of a batch")
+                raise BadBackup(f"{location.url}/{name} ends in the middle of a batch")
             known[name] = (before, chain.link)
             bar.advance(len(data))
             yield stream, segment, data
@@ -176,12 +177,12 @@ def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[st
     raise BadBackup(f"{what}: it lacks bytes from {end} on, of {size}")
 
 
-def _read_ahead(place: BackupLocation, names: Iterable[str]) -> Iterator[bytes]:
+def _read_ahead(location: BackupLocation, names: Iterable[str]) -> Iterator[bytes]:
     """Read files in order, some at a time."""
     waiting: deque[Future[bytes]] = deque()
     with ThreadPoolExecutor(READS_AHEAD) as readers:
         for name in names:
-            waiting.append(readers.submit(read_checked, place, name))
+            waiting.append(readers.submit(read_checked, location, name))
             if len(waiting) == READS_AHEAD:
                 yield waiting.popleft().result()
         while waiting:

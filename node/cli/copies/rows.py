@@ -30,19 +30,19 @@ _SEPARATORS: Final = ",;\t|"
 _NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
 _HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
 _FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
-"""A line in front of the names of columns, which tells the separator."""
+"""Excel's line in front of the column names, which names the separator."""
 _BETWEEN: Final = re.compile(r"[ \t\r\n]*")
 _BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
 _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
-"""Within a value: strings have none."""
+"""A line end inside a value; it is never inside a string."""
 
 
 @contextmanager
 def rows_of(source: int) -> Iterator[int]:
-    """Give the descriptor of a file with a line of JSON for each row or value in `source`.
+    """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
-    All is read before, so that a mistake far down ends the command before anything is sent. Raises
-    OSError, NoPlainText, and click.ClickException.
+    All input is read first, so that a mistake far down ends the command before anything is sent.
+    Raises OSError, NoPlainText, and click.ClickException.
     """
     from tempfile import TemporaryFile  # every command would pay for it
 

@@ -1,8 +1,8 @@
-"""Brings a stream back from a backup into a cluster that runs, with how far its groups had come.
+"""Restoring one stream from a backup into a running cluster, with its groups' offsets.
 
-Its records get new offsets where the old ones did not begin at 0, or compaction had left gaps. A
-group goes on at the record that comes next for it, wherever that is now. Meanwhile consumers are
-kept out by leases: one that found the stream half there would begin anew.
+Records get new offsets if the old ones did not begin at 0, or compaction had left gaps. Each group
+goes on at its next record, at whatever offset that is now. Meanwhile leases keep consumers out: one
+that found the stream half restored would begin anew.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .restoring import contents
 BATCH_RECORDS = 1_000
 BATCH_BYTES = 1 << 20
 HOLDER = "cute backup restore-stream"
-"""One name, so that the same command again has the leases of one that was broken off."""
+"""The leases' member name, constant so that a repeated command takes over the old leases."""
 LEASE_S = 300.0
 
 
@@ -37,8 +37,8 @@ class NotBrought(StorageError):
     """The stream cannot be brought back; the message says why."""
 
 
-class GroupPlace(NamedTuple):
-    """How far a group has come: all below `offset` is done but the records at `open`."""
+class GroupProgress(NamedTuple):
+    """A group's progress: all below `offset` is done, except the records at `open`."""
 
     group: str
     offset: int
@@ -46,16 +46,17 @@ class GroupPlace(NamedTuple):
 
 
 class Brought(NamedTuple):
-    """One stream, or partition, that is back."""
+    """One restored stream or partition."""
 
     name: str
     records: int
-    groups: list[GroupPlace]
+    groups: list[GroupProgress]
 
 
 class _NewOffsets:
-    """The new offsets of old ones, found while the records pass: each is that of the first record
-    at or behind the old one.
+    """A map of old offsets to new ones, filled while the records pass.
+
+    An old offset maps to the first record at or behind it.
     """
 
     def __init__(self, wanted: Iterable[int]) -> None:
@@ -66,21 +67,22 @@ class _NewOffsets:
         while self._left and self._left[0] <= old:
             self._found[self._left.popleft()] = new
 
-    def of(self, place: GroupPlace) -> GroupPlace:
-        offset = self._found[place.offset]
-        opened = sorted({self._found[each] for each in place.open} - {offset})
-        return GroupPlace(place.group, offset, opened)
+    def of(self, progress: GroupProgress) -> GroupProgress:
+        offset = self._found[progress.offset]
+        opened = sorted({self._found[each] for each in progress.open} - {offset})
+        return GroupProgress(progress.group, offset, opened)
 
 
 class StreamReturn:
-    """One stream on its way back; `below` says where what is still there of it begins, by the
-    partition's name.
+    """The restore of one stream.
+
+    `below` has, by partition name, the offset at which the records that still exist begin.
     """
 
     def __init__(
         self,
         client: AsyncClient,
-        place: BackupLocation,
+        location: BackupLocation,
         backup: Backup,
         state: State,
         bar: ByteBar,
@@ -88,13 +90,13 @@ class StreamReturn:
         below: Mapping[str, int],
     ) -> None:
         self._client = client
-        self._place = place
+        self._location = location
         self._backup = backup
         self._state = state
         self._bar = bar
         self._below = below
         self._renewing = asyncio.Lock()
-        """Held while a lease is renewed or ended: one that was ended must not come back."""
+        """The lock for renewing or ending a lease: one that was ended must not come back."""
 
     async def bring(self, partitions: Mapping[str, str]) -> list[Brought]:
         """Fill streams that are there and empty, or that a call before this one has begun to fill.
@@ -102,18 +104,18 @@ class StreamReturn:
         `partitions`: the streams to fill, by their names in the backup. Raises NotBrought,
         BadBackup, and what the client raises: LeaseLost if a consumer is at work already.
         """
-        groups = _places(self._state)
+        groups = _progress(self._state)
         for name, target in partitions.items():
             await self._check_empty(name, target)
         wanted = [(each.group, new) for old, new in partitions.items() for each in groups[old]]
         async with self._held(wanted) as leases:
             found = []
             for name, target in partitions.items():
-                count, places = await self._copy(name, target, groups[name])
-                for place in places:
+                count, moved = await self._copy(name, target, groups[name])
+                for progress in moved:
                     async with self._renewing:
-                        await self._set(leases.pop((place.group, target)), place)
-                found.append(Brought(target, count, places))
+                        await self._set(leases.pop((progress.group, target)), progress)
+                found.append(Brought(target, count, moved))
         return found
 
     async def _check_empty(self, name: str, target: str) -> None:
@@ -132,7 +134,7 @@ class StreamReturn:
     async def _held(
         self, wanted: Iterable[tuple[str, str]]
     ) -> AsyncIterator[dict[tuple[str, str], Lease]]:
-        """Keep consumers of these groups and streams out; who takes a lease out ends it."""
+        """Hold the leases of these (group, stream) pairs; the caller releases any that it pops."""
         leases: dict[tuple[str, str], Lease] = {}
 
         async def take(group: str, stream: str) -> Lease:
@@ -160,8 +162,8 @@ class StreamReturn:
                     await self._client.release_lease(lease)
 
     async def _copy(
-        self, name: str, target: str, groups: Sequence[GroupPlace]
-    ) -> tuple[int, list[GroupPlace]]:
+        self, name: str, target: str, groups: Sequence[GroupProgress]
+    ) -> tuple[int, list[GroupProgress]]:
         """Append the records; return how many, and where the groups are among them."""
         offsets = _NewOffsets(offset for each in groups for offset in (each.offset, *each.open))
         at, left = 0, batches(self._records(self._state.machine.streams[name]))
@@ -183,43 +185,43 @@ class StreamReturn:
         return at, [offsets.of(each) for each in groups]
 
     def _records(self, stream: Stream) -> Iterator[StoredRecord]:
-        """Yield those that are wanted, in order. Blocks; raises BadBackup."""
+        """Yield the stream's wanted records, in order. Blocks; raises BadBackup."""
         end = self._below.get(stream.name, stream.next_offset)
         logs = {stream.id: self._state.logs[stream.id]}
-        for _, _, data in contents(self._place, self._backup, logs, self._bar, {}):
+        for _, _, data in contents(self._location, self._backup, logs, self._bar, {}):
             for batch in parse_all(data)[0]:
                 if batch.next_offset > stream.log_start_offset and batch.base_offset < end:
                     for record in batch.records():
                         if stream.log_start_offset <= record.offset < end:
                             yield record
 
-    async def _set(self, lease: Lease, place: GroupPlace) -> None:
-        """Have the group go on there, unless it has gone on farther since, and end the lease."""
+    async def _set(self, lease: Lease, progress: GroupProgress) -> None:
+        """Commit the group's progress, unless it has gone further since, and end the lease."""
         with suppress(ConditionFailed):
-            if place.open:
-                await BackupCalls(self._client).reopen(lease, place.offset, place.open)
+            if progress.open:
+                await BackupCalls(self._client).reopen(lease, progress.offset, progress.open)
             else:
                 await self._client.commit_offset(
-                    place.group, lease.stream, place.offset, lease=lease
+                    progress.group, lease.stream, progress.offset, lease=lease
                 )
         await self._client.release_lease(lease)
 
 
-def _places(state: State) -> Mapping[str, list[GroupPlace]]:
+def _progress(state: State) -> Mapping[str, list[GroupProgress]]:
     """Return how far the groups had come, by stream."""
     groups = state.machine.groups
     jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
-    found = defaultdict[str, list[GroupPlace]](list)
+    found = defaultdict[str, list[GroupProgress]](list)
     for group, stream, position in groups.position_table.rows():
         if position.offset is not None:
             found[stream].append(
-                GroupPlace(group, *jobs.get((group, stream), (position.offset, [])))
+                GroupProgress(group, *jobs.get((group, stream), (position.offset, [])))
             )
     return found
 
 
 def batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:
-    """Yield what is appended at a time, always the same. A record that is larger comes alone."""
+    """Yield the records in batches, the same ones in every run. An oversized record comes alone."""
     batch, size = list[StoredRecord](), 0
     for record in records:
         size += size_of(record)

@@ -1,4 +1,4 @@
-"""`cute backup restore-stream`: one stream back into the cluster that runs."""
+"""`cute backup restore-stream`: one stream back into a running cluster."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ....replication.partitions import partition_name, partitions_of
 from ..connect import connected, json_option, on_loop, server_option
 from ..output import byte_progress, print_json, print_table
 from .catalog import Backup, BadBackup, State, load, names_in, state_of, time_text
-from .location import BackupLocation, place_at
+from .location import BackupLocation, location_at
 from .options import RestorePointType, told, url_argument
 from .owners import known_owner, one_owner, owner_option
 from .point_in_time import RestorePoint
@@ -58,10 +58,10 @@ async def restore_stream(
 
     async with connected(server) as client:
         with told():
-            place = place_at(url)
-            owner = await _owner(client, place, cluster_id)
+            location = location_at(url)
+            owner = await _owner(client, location, cluster_id)
             identity, starts = await _found(client, stream)
-            backup, state = _newest_with(place, owner, until, stream, identity, starts)
+            backup, state = _newest_with(location, owner, until, stream, identity, starts)
             names = partitions_of(state.machine.streams, stream)
             is_trimmed = identity == state.machine.streams[stream].identity
             if is_trimmed and target in (None, stream):
@@ -72,7 +72,7 @@ async def restore_stream(
             partitions = {name: partition_name(target, at) for at, name in enumerate(names)}
             with byte_progress("restoring") as bar:
                 below = starts if is_trimmed else {}
-                returned = StreamReturn(client, place, backup, state, bar, below=below)
+                returned = StreamReturn(client, location, backup, state, bar, below=below)
                 try:
                     found = await returned.bring(partitions)
                 except LeaseLost as error:
@@ -81,16 +81,16 @@ async def restore_stream(
     _tell(backup, target, found, as_json=as_json)
 
 
-async def _owner(client: AsyncClient, place: BackupLocation, wanted: str | None) -> str:
-    """Return whose backups are meant: this cluster's own, if there are any."""
+async def _owner(client: AsyncClient, location: BackupLocation, wanted: str | None) -> str:
+    """Return the id of the cluster whose backups are meant: this one's, if it has any."""
     if wanted:
-        return known_owner(place, wanted)
+        return known_owner(location, wanted)
     own = (await client.cluster()).cluster_id
-    return own if own and names_in(place, own) else one_owner(place)
+    return own if own and names_in(location, own) else one_owner(location)
 
 
 async def _found(client: AsyncClient, stream: str) -> tuple[str | None, dict[str, int]]:
-    """Return the id of the stream that is there, and where each of its partitions begins."""
+    """Return the id of the existing stream, and the first offset of each of its partitions."""
     from ....client import UnknownStream
 
     try:
@@ -102,22 +102,23 @@ async def _found(client: AsyncClient, stream: str) -> tuple[str | None, dict[str
 
 
 def _newest_with(
-    place: BackupLocation,
+    location: BackupLocation,
     owner: str,
     until: RestorePoint | None,
     name: str,
     identity: str | None,
     starts: Mapping[str, int],
 ) -> tuple[Backup, State]:
-    """Return the newest backup with records that the stream which is there does not have: that has
-    this id, and its partitions begin at `starts`. Raises BadBackup.
+    """Return the newest backup with records that the existing stream lacks. Raises BadBackup.
+
+    The existing stream has the id `identity`, and its partitions begin at `starts`.
     """
-    for each in reversed(names_in(place, owner)):
-        if until is not None and not until.is_behind(place, each):
+    for each in reversed(names_in(location, owner)):
+        if until is not None and not until.is_behind(location, each):
             continue
-        backup = load(place, each)
+        backup = load(location, each)
         if name in backup.streams:
-            state = state_of(place, backup)
+            state = state_of(location, backup)
             streams = state.machine.streams
             if identity != streams[name].identity or any(
                 streams[each].log_start_offset < starts[each]
@@ -125,7 +126,7 @@ def _newest_with(
             ):
                 return backup, state
     more = " that it does not have now" if starts else ""
-    raise BadBackup(f"no backup of cluster {owner} at {place.url} has records of {name}{more}")
+    raise BadBackup(f"no backup of cluster {owner} at {location.url} has records of {name}{more}")
 
 
 async def _create(client: AsyncClient, state: State, names: Sequence[str], target: str) -> None:
@@ -142,9 +143,14 @@ def _tell(backup: Backup, target: str, found: Sequence[Brought], *, as_json: boo
     count = sum(each.records for each in found)
     if as_json:
         groups = [
-            {"group": place.group, "stream": each.name, "offset": place.offset, "open": place.open}
+            {
+                "group": progress.group,
+                "stream": each.name,
+                "offset": progress.offset,
+                "open": progress.open,
+            }
             for each in found
-            for place in each.groups
+            for progress in each.groups
         ]
         time = time_text(backup.timestamp)
         print_json({"stream": target, "records": count, "backup": time, "groups": groups})
@@ -152,13 +158,13 @@ def _tell(backup: Backup, target: str, found: Sequence[Brought], *, as_json: boo
     print(f"{target} has its {count} records of {time_text(backup.timestamp)} again")
     rows = [
         (
-            place.group,
+            progress.group,
             each.name,
-            min([place.offset, *place.open]),
-            each.records - place.offset + len(place.open),
+            min([progress.offset, *progress.open]),
+            each.records - progress.offset + len(progress.open),
         )
         for each in found
-        for place in each.groups
+        for progress in each.groups
     ]
     if rows:
         print("groups go on there:")

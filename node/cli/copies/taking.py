@@ -1,8 +1,8 @@
-"""Takes a backup of a running cluster: the state of one node at one index, and what it names.
+"""Taking a backup of a running cluster: one node's state at one Raft index, and its segments.
 
-Segments go while they are copied: retention and compaction do not wait. Then it copies the others,
-and begins again with a newer state, of which it has nearly all. So does the next backup after one
-that was broken off.
+Retention and compaction do not wait, so a segment may vanish while it is copied. The backup then
+copies the others and begins again with a newer state, of which it has nearly all. The next backup
+after an interrupted one does the same.
 """
 
 from __future__ import annotations
@@ -30,18 +30,17 @@ from .chain import Chain, Link
 from .location import BackupLocation
 
 PIECE_BYTES = 16 << 20
-"""The most that one file has of a segment."""
+"""Most bytes of a segment in one file."""
 REQUEST_BYTES = 1 << 20
 COPIERS = 6
-"""While some wait for the place to have a file durable, others fetch."""
+"""Concurrent copies: while some wait for a file to be durable, others fetch."""
 BYTES_PER_S = 112 << 20
-"""The cluster has other work."""
+"""Rate limit of the copy, since the cluster has other work."""
 PACE_SLACK_S = 0.05
-"""Lateness up to this is made up for: timers ring late."""
+"""Lateness that pacing makes up for, since timers fire late."""
 SMALL_BYTES = 1 << 20
-"""A piece below it is sent again together with what follows, once that is as much: a segment that
-grows slowly would become thousands of files.
-"""
+"""Size below which a piece is sent again together with what follows, once that is as large. A
+segment that grows slowly would otherwise become thousands of files."""
 ATTEMPTS = 20
 
 
@@ -54,12 +53,12 @@ class Taken:
     name: str
     backup: Backup
     sent_bytes: int
-    """The others were there already."""
+    """Bytes sent; the rest was there already."""
 
 
-async def take(calls: BackupCalls, place: BackupLocation, bar: ByteBar) -> Taken:
-    """Raises BadBackup, and what the client and the place raise."""
-    copy = _Copy(calls, place, bar)
+async def take(calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> Taken:
+    """Take a backup. Raises BadBackup, and what the client and the location raise."""
+    copy = _Copy(calls, location, bar)
     for _ in range(ATTEMPTS):
         try:
             return await copy.attempt()
@@ -69,9 +68,9 @@ async def take(calls: BackupCalls, place: BackupLocation, bar: ByteBar) -> Taken
 
 
 class _Copy:
-    def __init__(self, calls: BackupCalls, place: BackupLocation, bar: ByteBar) -> None:
+    def __init__(self, calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> None:
         self._calls = calls
-        self._place = place
+        self._location = location
         self._bar = bar
         self._sent_bytes = 0
         self._next_at = 0.0
@@ -83,7 +82,7 @@ class _Copy:
         logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
         cluster_id = machine.cluster_id
         assert cluster_id is not None, "nobody acknowledges anything before it has one"
-        usable = await asyncio.to_thread(_usable, self._place, cluster_id)
+        usable = await asyncio.to_thread(_usable, self._location, cluster_id)
         pieces, gone = list[str](), list[Piece]()
         rests = deque[Piece]()
         for wanted in _segments(logs):
@@ -100,18 +99,18 @@ class _Copy:
             cluster_id,
             machine.applied_index,
             max([began_ms, *(stream.last_timestamp or 0 for stream in machine.streams.values())]),
-            await asyncio.to_thread(write_named, self._place, label, state),
+            await asyncio.to_thread(write_named, self._location, label, state),
             sorted(pieces),
             {name: extent.records for name, extent in extents(machine).items()},
             len(state) + sum(size for log in logs.values() for _, size in log.segments),
         )
-        name = await asyncio.to_thread(_save, self._place, backup)
+        name = await asyncio.to_thread(_save, self._location, backup)
         return Taken(name, backup, self._sent_bytes + len(state))
 
     async def _copy(
         self, cluster_id: str, rests: deque[Piece], names: list[str], gone: list[Piece]
     ) -> None:
-        """Copy one after the other; add the names of their files, or what could not be had."""
+        """Copy from `rests` until it is empty; add files to `names`, lost segments to `gone`."""
         while rests:
             rest = rests.popleft()
             try:
@@ -153,19 +152,17 @@ class _Copy:
         await asyncio.sleep(self._next_at - now)
 
     def _keep(self, cluster_id: str, rest: Piece, data: bytes, batches: Chain) -> tuple[str, int]:
-        """Check and write the whole batches in `data`; return the file's name, and how many bytes
-        they are.
-        """
+        """Check and write the whole batches in `data`; return the file's name and their size."""
         label = rest.label(cluster_id)
         size = batches.take(data, label)
         piece = rest._replace(end=rest.start + size)
-        name = write_named(self._place, piece.label(cluster_id), data[:size])
+        name = write_named(self._location, piece.label(cluster_id), data[:size])
         self._sent_bytes += size
         return name, size
 
 
 async def _all_of(steps: Iterable[Coroutine[Any, Any, None]]) -> None:
-    """Do them side by side; what one raises ends the others."""
+    """Run the steps concurrently; an error in one cancels the others."""
     tasks = [asyncio.create_task(step) for step in steps]
     try:
         await asyncio.gather(*tasks)
@@ -185,21 +182,23 @@ def _segments(logs: Mapping[int, LogState]) -> Iterator[Piece]:
 Usable = Mapping[tuple[int, SegmentName, int], tuple[Piece, str]]
 
 
-def _usable(place: BackupLocation, cluster_id: str) -> Usable:
-    """The longest piece that begins at each position, with its name: of the newest backup, or of
-    one that was broken off not long ago. Others may be removed at any time.
+def _usable(location: BackupLocation, cluster_id: str) -> Usable:
+    """Return the longest reusable piece at each position, with its file's name.
+
+    Reusable are those of the newest backup and of a recently interrupted one; others may be removed
+    at any time.
     """
     newest = set[str]()
-    for name in reversed(names_in(place, cluster_id)):
+    for name in reversed(names_in(location, cluster_id)):
         with suppress(BadBackup):
-            newest = set(load(place, name).pieces)
+            newest = set(load(location, name).pieces)
             break
     usable: dict[tuple[int, SegmentName, int], tuple[Piece, str]] = {}
-    for name, size in place.sizes(f"{cluster_id}/segments").items():
+    for name, size in location.sizes(f"{cluster_id}/segments").items():
         piece = Piece.parse(name)
         if piece is None or size != piece.end - piece.start:
             continue
-        if name in newest or place.age_s(name) < UNUSED_S / 2:
+        if name in newest or location.age_s(name) < UNUSED_S / 2:
             known = usable.get(piece[:3])
             if known is None or known[0].end < piece.end:
                 usable[piece[:3]] = (piece, name)
@@ -223,10 +222,10 @@ def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
     return [name for _, name in kept], wanted._replace(start=start)
 
 
-def _save(place: BackupLocation, backup: Backup) -> str:
-    """Make the backup exist, if all that it needs is still there."""
-    name = save(place, backup)
-    if not {backup.checkpoint, *backup.pieces} <= place.sizes(backup.cluster_id).keys():
-        place.remove(name)
+def _save(location: BackupLocation, backup: Backup) -> str:
+    """Write the backup's own file; raise SegmentGone if a file that it needs has vanished."""
+    name = save(location, backup)
+    if not {backup.checkpoint, *backup.pieces} <= location.sizes(backup.cluster_id).keys():
+        location.remove(name)
         raise SegmentGone
     return name

@@ -1,1 +1,1 @@
-"""Is the cluster well, and if not, what is wrong: `cute doctor` and its relatives."""
+"""Health checks: `cute doctor` and its relatives."""

@@ -24,7 +24,7 @@ from .quorum import spare_count, voters_of
 VERDICTS: Final = ("fine", "attention", "down")
 """The verdict for each exit code."""
 ANSWER_S: Final = 2.0
-"""A node that takes longer is silent."""
+"""Time after which a node counts as silent."""
 
 
 @click.command(epilog="Example: cute doctor --server http://10.0.0.1:8101")
@@ -32,7 +32,7 @@ ANSWER_S: Final = 2.0
 @json_option
 @on_loop
 async def doctor(server: str | None, as_json: bool) -> int:
-    """Say whether the cluster is well, and what is wrong if not, the weightiest first.
+    """Say whether the cluster is well, and what is wrong if not, the most serious first.
 
     Exits with 0 if all is fine, with 1 if something needs attention, with 2 if nothing can be
     appended. Each finding names the page below docs/runbooks that repairs it.
@@ -57,7 +57,7 @@ def _code_of(findings: list[Finding]) -> int:
 
 
 def report_of(survey: Survey) -> dict[str, object]:
-    """The verdict and all findings, for programs."""
+    """Return the verdict and all findings, for programs."""
     findings = diagnose(survey)
     info = survey.best() if survey.views else None
     return {
@@ -79,9 +79,7 @@ def _summary(info: ClusterInfo | None, findings: list[Finding]) -> str:
 
 
 async def ask_all(urls: list[str]) -> Survey:
-    """Ask the nodes given, and those that they name: none of them in the clear if all given speak
-    TLS.
-    """
+    """Ask the given nodes and those that they name; only by TLS if all given ones use it."""
     scheme = "https:" if all(url.startswith("https:") for url in urls) else "http"
     views: dict[str, ClusterInfo] = {}
     failures: dict[str, str] = {}
@@ -110,13 +108,13 @@ async def _ask(url: str) -> ClusterInfo | str:
 
 
 def trust() -> ssl.SSLContext:
-    """The CA that the client goes by, too."""
+    """Return a TLS context with the CA that the client uses."""
     ca = os.environ.get("CUTE_CA")
     return trust_in(ca) if ca else system_trust()
 
 
 def _certificate_end(url: str) -> float | None:
-    """When the certificate that a node shows ends, seconds since the epoch; None if it has none."""
+    """Return the expiry of a node's certificate, seconds since the epoch; None without one."""
     parts = urlsplit(url)
     if parts.scheme != "https" or parts.hostname is None:
         return None

@@ -1,4 +1,4 @@
-"""Findings about a cluster, from what its nodes say: causes first, in the order of weight."""
+"""Findings about a cluster, from what its nodes report: causes first, the most serious first."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ DISK_SOON_MS: Final = 72 * 3_600_000
 CERTIFICATE_SOON_MS: Final = 30 * 86_400_000
 FILES_MIN: Final = 4_096
 UNSAVED_MS: Final = 86_400_000
-"""The age of the oldest record from which on a cluster without a backup is told of."""
+"""Age of the oldest record from which a cluster without a backup is reported."""
 BACKUP_OLD_MS: Final = 8 * 86_400_000
-"""Some make one a week."""
+"""Age from which a backup is reported as old; weekly backups stay below it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,11 +28,11 @@ class Finding:
     code: str
     reason: str
     runbook: str
-    """Its name below `docs/runbooks/`."""
+    """The runbook's name in `docs/runbooks/`."""
     node: str | None = None
     address: str | None = None
     is_down: bool = False
-    """Nothing can be appended, because of this."""
+    """Whether this finding stops all appends."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,14 +40,14 @@ class Survey:
     """Answers of every node that is known, and failures to get one."""
 
     views: Mapping[str, ClusterInfo]
-    """How each sees the cluster, by its address."""
+    """Each node's view of the cluster, by its address."""
     failures: Mapping[str, str]
-    """Why the others did not answer, by their addresses."""
+    """The errors of the nodes that did not answer, by address."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
-    """Seconds since the epoch, by address."""
+    """Expiry of certificates, seconds since the epoch, by address."""
 
     def best(self) -> ClusterInfo:
-        """The view of the leader, or of who knows most."""
+        """Return the leader's view, or else the most advanced one."""
         return max(
             self.views.values(),
             key=lambda info: (info.leader == info.node, info.leader is not None, info.commit_index),
@@ -55,7 +55,7 @@ class Survey:
 
 
 def diagnose(survey: Survey) -> list[Finding]:
-    """Return what is wrong, the weightiest first."""
+    """Return what is wrong, the most serious first."""
     if not survey.views:
         tried = "; ".join(f"{url}: {reason}" for url, reason in survey.failures.items())
         return [Finding("unreachable", f"no node answers: {tried}", _page(tried), is_down=True)]
@@ -119,7 +119,7 @@ def _disks(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _page(failure: str) -> str:
-    """Return the runbook for nodes that did not answer, and said so."""
+    """Return the runbook for a node that did not answer, by the error's text."""
     return "certificates" if "certificate" in failure else "peer-down"
 
 
@@ -136,7 +136,7 @@ def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
-    """Nodes that are there, but not for everybody."""
+    """Yield findings about nodes that run, but that some nodes or clients cannot reach."""
     heard = {node.id: node for node in info.nodes if node.connected}
     for node in heard.values():
         if node.http is not None and node.http in survey.failures:

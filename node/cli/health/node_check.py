@@ -26,16 +26,16 @@ from ...requests.admission.access import root_tokens
 from ...requests.admission.certificates import certificates_of
 
 OK, ATTENTION, FAILED = range(3)
-"""Exit codes, too: 0 it would start, 1 look at something, 2 it could not start."""
+"""Severities, which are also the exit codes."""
 WORDS: Final = ("ok", "attention", "cannot start")
 CONNECT_S: Final = 1.0
 FSYNC_SLOW_S: Final = 0.1
 CLOCK_OFF_S: Final = 2.0
-"""HTTP tells whole seconds."""
+"""Clock difference that is reported; HTTP's `Date` has only whole seconds."""
 _CLOCK_UNSURE: Final = 5
 """TIME_ERROR of adjtimex(2)."""
 _TIMEX_BYTES: Final = 512
-"""More than its struct has anywhere."""
+"""A buffer larger than `struct timex` on every platform."""
 
 
 def check(config: NodeConfig) -> int:
@@ -121,14 +121,14 @@ def _root_token(config: NodeConfig) -> Iterator[tuple[int, str]]:
 
 
 def _peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
-    for node, place in config.peers.items():
-        yield _peer(node, place)
+    for node, address in config.peers.items():
+        yield _peer(node, address)
 
 
-def _peer(node: str, place: Address) -> tuple[int, str]:
-    host, port = place
+def _peer(node: str, address: Address) -> tuple[int, str]:
+    host, port = address
     try:
-        socket.create_connection(place, CONNECT_S).close()
+        socket.create_connection(address, CONNECT_S).close()
     except socket.gaierror as error:
         return ATTENTION, f"peer {node}: nobody knows the name {host}: {error.strerror}"
     except OSError as error:
@@ -155,14 +155,14 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
     except ConfigError:
         return  # `_certificates` says so
     for node, (host, _) in config.peers.items():
-        place = (host, config.http[1])
-        if place == config.http:
+        address = (host, config.http[1])
+        if address == config.http:
             continue
         connection = (
-            http.client.HTTPConnection(*place, timeout=CONNECT_S)
+            http.client.HTTPConnection(*address, timeout=CONNECT_S)
             if certificates is None
             else http.client.HTTPSConnection(
-                *place, timeout=CONNECT_S, context=certificates.current.to_http
+                *address, timeout=CONNECT_S, context=certificates.current.to_http
             )
         )
         try:

@@ -1,4 +1,4 @@
-"""How many voters a cluster can spare, and whether one of them may be stopped now."""
+"""A cluster's spare voters, and the check whether one of them may be stopped now."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ def spare_count(info: ClusterInfo) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """May a node be stopped?"""
+    """The verdict on whether a node may be stopped."""
 
     can_stop: bool
     reason: str
 
 
 def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Answer:
-    """Judge by what the leader says; who has not come as far as `commit_index` does not count."""
+    """Judge by the leader's view; a node that has not reached `commit_index` does not count."""
     member = next((each for each in info.nodes if each.id == node), None)
     if member is None:
         return Answer(False, f"there is no {node}, only {_names(info.nodes)}")

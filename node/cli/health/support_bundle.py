@@ -1,4 +1,4 @@
-"""`cute support-bundle`: what somebody who helps needs to see, in one file."""
+"""`cute support-bundle`: logs, status, metrics and settings in one file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from .doctor_command import ask_all, report_of, trust
 from .findings import Survey
 
 LOG_BYTES_MAX: Final = 16 << 20
-"""The last part of each log, as long as this, is taken."""
+"""Bytes taken from the end of each log."""
 ANSWER_S: Final = 5.0
 
 
@@ -54,7 +54,7 @@ ANSWER_S: Final = 5.0
 async def support_bundle(
     file: str | None, logs: tuple[str, ...], configs: tuple[str, ...], server: str | None
 ) -> None:
-    """Write logs, status, metrics and settings to FILE (.tar.gz), to be sent to who helps.
+    """Write logs, status, metrics and settings to FILE (.tar.gz), to send to whoever helps you.
 
     It holds no records, and no secrets: of settings, only those that a node has, and files are
     named, not read. Stream names are in it. Run it on each machine for the log of its node.
@@ -135,7 +135,7 @@ def _json(value: object) -> bytes:
 
 
 def _write(target: str, found: dict[str, bytes]) -> str:
-    """Return the absolute path."""
+    """Write the bundle, and return its absolute path."""
     with tarfile.open(target, "x:gz") as bundle:
         for name, content in found.items():
             about = tarfile.TarInfo(f"cute-support/{name}")

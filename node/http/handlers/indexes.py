@@ -21,7 +21,7 @@ from ..request import Request, reach_level
 
 class IndexQuery(WriteQuery, frozen=True, kw_only=True):
     replace: Literal[0, 1] = 0
-    """With 1, rebuild an existing secondary index of this name that has another `on`."""
+    """The switch that, at 1, rebuilds an existing index of this name that has another `on`."""
 
 
 class IndexBody(msgspec.Struct, forbid_unknown_fields=True):

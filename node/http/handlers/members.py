@@ -22,7 +22,7 @@ TIMEOUT_S: Final = 1.0
 
 class MemberQuery(Query, frozen=True, kw_only=True):
     since: Count = 0
-    """Only samples and events after this time, ms since the Unix epoch."""
+    """The time after which samples and events are wanted, ms since the Unix epoch."""
 
 
 class MemberView(msgspec.Struct):

@@ -165,11 +165,7 @@ def _raft(replica: Replica, status: ClusterStatus) -> Iterator[Metric]:
         "Damaged data was set aside and is being fetched.",
         replica.status.is_repairing,
     )
-    yield _gauge(
-        "cute_is_leader",
-        "This node leads.",
-        replica.status.is_leader,
-    )
+    yield _gauge("cute_is_leader", "This node leads.", replica.status.is_leader)
     yield _gauge(
         "cute_feature_level",
         "What all members of the cluster understand. It stays low while a member is away, or"

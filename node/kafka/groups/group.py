@@ -181,7 +181,7 @@ class Group:
 
     def check_commit(self, member_id: str, instance: str | None, generation: int) -> None:
         """Raise Refusal if the member's partitions may be another member's by now."""
-        if self.generation == 0:
+        if self.generation == 0:  # after a failover, former members may commit what they did
             return
         if generation < 0 and not member_id and not self.members:
             return

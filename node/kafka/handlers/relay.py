@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import ssl
 from contextlib import closing
 from typing import Final
 
-from ...requests.admission.context import Context
+from ...requests.admission.certificates import trust_for
 from ..broker import address_in
 from ..calls import Call
 from ..protocol.envelope import SIZE, answer_of, bytes_of
@@ -28,7 +27,7 @@ async def ask_leader(call: Call, message: Message) -> Values | None:
     try:
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(
-                *address_in(url), ssl=_trust(context, url)
+                *address_in(url), ssl=trust_for(url, context.certificates)
             )
             with closing(writer):
                 if call.secret is not None:
@@ -49,11 +48,3 @@ async def _ask(
     writer.writelines(bytes_of(message, version, _NAME, fields))
     (size,) = SIZE.unpack(await reader.readexactly(SIZE.size))
     return answer_of(message, version, await reader.readexactly(size))
-
-
-def _trust(context: Context, url: str) -> ssl.SSLContext | None:
-    """Return the TLS context for the leader: it trusts only the nodes' own CA, if they have one."""
-    if not url.startswith("https:"):
-        return None
-    own = context.certificates
-    return ssl.create_default_context() if own is None else own.current.to_http

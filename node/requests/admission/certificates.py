@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import ssl
+from functools import cache
+
 from yarl import URL
 
 from ....replication.tls.certificates import BadCertificate, Certificates, TlsFiles
@@ -17,3 +20,18 @@ def certificates_of(config: NodeConfig) -> Certificates | None:
         return Certificates(files, config.id, URL(config.http_url).host or "")
     except BadCertificate as error:
         raise ConfigError(str(error)) from error
+
+
+def trust_for(url: str, own: Certificates | None) -> ssl.SSLContext | None:
+    """Return the TLS context for another node, None for plain HTTP.
+
+    It trusts only the nodes' own CA if they have one, else the system's, as behind a TLS proxy.
+    """
+    if not url.startswith("https:"):
+        return None
+    return _system_trust() if own is None else own.current.to_http
+
+
+@cache
+def _system_trust() -> ssl.SSLContext:
+    return ssl.create_default_context()  # aiohttp's own has no CAs under `cute node`

@@ -74,7 +74,7 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
     except Problem as problem:
         if secret is None or problem.code != "unauthenticated":
             raise
-    await before_refusing(context)
+    await before_refusing(context)  # the token may be new, and not applied here yet
     return access.caller(secret)
 
 

@@ -69,7 +69,7 @@ async def append_of(context: Context, sent: Sent) -> Append:
 
 
 def small_append_of(context: Context, sent: Sent) -> Append | None:
-    """Do as `append_of` without waiting; None if the batch needs a thread. Raises Problem."""
+    """Return the append without waiting; None if the batch needs a thread. Raises Problem."""
     batch = _checked(sent.raw)
     config = context.stream_config(sent.stream)
     try:

@@ -29,7 +29,7 @@ async def compressed(config: StreamConfig, append: Append) -> Append:
 
 
 def compressed_inline(config: StreamConfig, append: Append) -> Append | None:
-    """Do as `compressed` on this thread; return None if that would take long."""
+    """Return `append` compressed on this thread; None if that would take long."""
     codec = _codec_for(config, append)
     if codec == CODEC_NONE:
         return append

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
 from cute_logger.node.cli.bench.case import Assignment, Case, Kind
-from cute_logger.node.cli.bench.loads import due_times, run_job
+from cute_logger.node.cli.bench.loads import due_times, run_assignment
 from cute_logger.node.cli.bench.share import Share
 from cute_logger.node.cli.bench.target import Acknowledged, Sender, Target
 
@@ -78,7 +78,7 @@ async def play(
         return begins_at or time.monotonic()
 
     job = Assignment(case.kind, role, ["http://a"], ["s"], case, case.rate, records)
-    return await run_job(job, open_target, started)
+    return await run_assignment(job, open_target, started)
 
 
 def test_due_times_do_not_drift() -> None:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.node.cli.bench.case import Assignment, Case, Kind, fill_of, jobs_of
+from cute_logger.node.cli.bench.case import Assignment, Case, Kind, assignments_of, fill_of
 from cute_logger.node.cli.bench.share import Share, outcome_of
 
 SERVERS = ["http://a", "http://b", "http://c"]
@@ -15,7 +15,7 @@ FIXED = Case(Kind.FIXED_RATE, rate=300, producers=3, processes=2, streams=3)
 
 
 def test_producers_and_their_rate_are_spread_over_processes_and_streams() -> None:
-    jobs = jobs_of(FIXED, SERVERS, ["s0", "s1", "s2"])
+    jobs = assignments_of(FIXED, SERVERS, ["s0", "s1", "s2"])
     assert [job.streams for job in jobs] == [["s0", "s2"], ["s1"]]
     assert [job.rate for job in jobs] == [200, 100]
     assert [job.servers[0] for job in jobs] == ["http://a", "http://b"]
@@ -23,12 +23,12 @@ def test_producers_and_their_rate_are_spread_over_processes_and_streams() -> Non
 
 
 def test_no_process_stays_without_work() -> None:
-    assert len(jobs_of(replace(FIXED, processes=8), SERVERS, ["s0"])) == 3
+    assert len(assignments_of(replace(FIXED, processes=8), SERVERS, ["s0"])) == 3
 
 
 def test_each_reader_of_a_tail_waits_for_all_that_is_appended_to_its_stream() -> None:
     case = Case(Kind.TAIL, rate=10, readers=3, streams=2, processes=3, seconds=2, warm_up_s=1)
-    pace, *reading = jobs_of(case, SERVERS, ["s0", "s1"])
+    pace, *reading = assignments_of(case, SERVERS, ["s0", "s1"])
     assert (pace.role, pace.streams, pace.rate) == ("produce", ["s0", "s1"], 10)
     assert [job.streams for job in reading] == [["s0"], ["s1"], ["s0"]]
     assert {job.records for job in reading} == {15}
@@ -39,12 +39,12 @@ def test_what_is_caught_up_is_filled_in_before() -> None:
     fill = fill_of(case, SERVERS, ["s"])
     assert fill is not None
     assert (fill.role, fill.records) == ("produce", 700)
-    assert [job.records for job in jobs_of(case, SERVERS, ["s"])] == [700]
+    assert [job.records for job in assignments_of(case, SERVERS, ["s"])] == [700]
     assert fill_of(FIXED, SERVERS, ["s"]) is None
 
 
 def test_a_job_survives_the_way_to_its_worker() -> None:
-    (job, _) = jobs_of(FIXED, SERVERS, ["s0", "s1", "s2"])
+    (job, _) = assignments_of(FIXED, SERVERS, ["s0", "s1", "s2"])
     assert Assignment.from_dict(json.loads(json.dumps(job.to_dict()))) == job
 
 
