@@ -43,7 +43,6 @@ CHECK_STEP_S: Final = 0.1
 """Time between two steps of the check for rot: ten million entries take eight minutes."""
 CHECK_PAUSE_S: Final = 86_400.0
 """Time between two checks; the first begins once the tree has caught up."""
-_SLICE_RECORDS: Final = 1_000
 
 
 @dataclass(frozen=True, slots=True)
