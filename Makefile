@@ -5,8 +5,9 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
+LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour kafka-clients demo failovers applications
 
-.PHONY: up test lint docs site dist contract demo screenshots memory indexes millions catchup compaction failovers backup bench bench-peers bench-small peers-installed growth profile counts chaos mutations fuzz clean
+.PHONY: up test lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed peers-installed growth profile hours chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
@@ -34,43 +35,25 @@ dist: $(STAMP)  ## the packages of a release in dist/, tried in a new environmen
 	rm -rf dist
 	$(BIN)/python -m tools.dist
 
-demo: $(STAMP)  ## stream real text through a cluster whose leader is killed on the way
-	$(TRIAL).demo
-
 screenshots: $(STAMP)  ## pictures of the page for docs/page.md, of a cluster at work; 7 minutes, needs chromium
-	$(TRIAL).screenshots
+	$(TRIAL).screenshots $(BENCH)
 
-memory: $(STAMP)  ## resident memory of three nodes while 1 GiB goes through
-	$(TRIAL).memory
-
-indexes: $(STAMP)  ## build an index of two million records under appends, and look keys up; RECORDS=10000000 for more
-	$(TRIAL).indexes --records $(or $(RECORDS),2000000)
-
-millions: $(STAMP)  ## ten million records in one stream: how a node starts, and reads
-	$(TRIAL).millions
-
-catchup: $(STAMP)  ## a node that missed 2 GiB comes back while appends go on
-	$(TRIAL).catchup
-
-compaction: $(STAMP)  ## five million records on 100,000 keys are compacted while appends and reads go on
-	$(TRIAL).compaction
-
-failovers: $(STAMP)  ## each Python client goes on while the leader is killed every 2 s; 3 minutes
-	$(TRIAL).failovers
-
-backup: $(STAMP)  ## 5 GiB are copied under appends, all nodes lost, and a new cluster made of the copy; 12 minutes
-	$(TRIAL).backup
+$(LOADS): $(STAMP)  ## one load each, see tests/trials/README.md; BENCH="--quick" tries it, BENCH="--help" lists its options
+	$(TRIAL) $@ $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
 
 bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
 	$(TRIAL).bench $(BENCH)
 
-bench-peers bench-small: BIN := build/bench-venv/bin
+bench-peers bench-small kafka-speed: BIN := build/bench-venv/bin
 
 bench-peers: peers-installed  ## the same loads on NATS, etcd, RabbitMQ, ZooKeeper; 55 minutes, BENCH="--quick" 8
 	$(TRIAL).peers.peers $(BENCH)
 
 bench-small: peers-installed  ## single small appends, taking turns with NATS; 9 minutes
-	$(TRIAL).small $(BENCH)
+	$(TRIAL) small $(BENCH)
+
+kafka-speed: peers-installed  ## batches by librdkafka, taking turns with our client and NATS; BENCH=PATH of rdkafka_performance
+	$(TRIAL) $@ $(BENCH)
 
 # The others' clients are installed beside the product in an environment of their own.
 peers-installed:
@@ -83,20 +66,20 @@ growth: $(STAMP)  ## 1 to 1,000 streams and readers, 3 to 7 nodes, 1 to 64 produ
 
 profile: $(STAMP)  ## processor time of a produce and a read, layer by layer; some minutes
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[profile]'
-	$(TRIAL).profile.layers
+	$(TRIAL).profile.layers $(BENCH)
 
-counts: $(STAMP)  ## calls, system calls, wake-ups and messages of one small append; needs strace
-	$(TRIAL).counts
+hours: $(STAMP)  ## two hours of mixed load: memory, open files, threads and checkpoint time of each node
+	$(TRIAL).hours $(BENCH)
 
 chaos: $(STAMP)  ## every kind of fault on real processes, networks and disks, five times each; needs root
-	$(TRIAL).chaos
+	$(TRIAL).chaos $(BENCH)
 
 mutations: $(STAMP)  ## every deliberate bug, and how soon the simulator notices it; takes some minutes
 	PYTHONPATH=tests $(BIN)/python -m support.mutations.table
 
 contract: $(STAMP)  ## requests made from docs/openapi.json, right and wrong ones, to a real cluster; EXAMPLES (300) of each operation
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[contract]'
-	$(TRIAL).contract --examples $(or $(EXAMPLES),300)
+	$(TRIAL).contract --examples $(or $(EXAMPLES),300) $(BENCH)
 
 fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS (600) for each
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'

@@ -105,8 +105,7 @@ def drill(
 
     def tell(event: Event) -> None:
         if not as_json:
-            told = f"{event.began_s:6.1f} s  {event.fault} {', '.join(event.nodes)}".rstrip()
-            print(f"{told}: nothing acknowledged for {event.gap_s:.2f} s", flush=True)
+            print(event.line(), flush=True)
 
     def run(urls: Sequence[str], cluster: CuteCluster | None = None) -> Report:
         return asyncio.run(Drill(urls, cluster, work, Random(seed), tell).run(plan, seconds))

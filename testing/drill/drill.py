@@ -41,6 +41,11 @@ class Event:
     gap_s: float = 0.0
     """The longest time without an acknowledgement, from the fault until writes had gone on."""
 
+    def line(self) -> str:
+        """Return it as a line for people."""
+        told = f"{self.began_s:6.1f} s  {self.fault} {', '.join(self.nodes)}".rstrip()
+        return f"{told}: nothing acknowledged for {self.gap_s:.2f} s"
+
     def to_dict(self) -> dict[str, Any]:
         return {
             name: round(value, 3) if isinstance(value, float) else value

@@ -1,17 +1,20 @@
-"""Each client goes on while leader after leader dies; `trials/failovers.py` has it last longer."""
+"""Each client goes on while leader after leader dies; `make failovers` has it last longer."""
 
 from __future__ import annotations
+
+from functools import partial
 
 import pytest
 
 from cute_logger.testing import CuteCluster
-from trials.failovers import Work, survive, with_asyncio, with_threads
+from trials.drills.drilled import drilled
+from trials.drills.failovers import numbers
 
 
-@pytest.mark.parametrize("work", [with_asyncio, with_threads])
-def test_nothing_is_lost_or_doubled_and_order_is_kept(
-    cute_cluster: CuteCluster, work: Work
+@pytest.mark.parametrize("client", ["AsyncClient", "Client"])
+async def test_nothing_is_lost_or_doubled_and_order_is_kept(
+    cute_cluster: CuteCluster, client: str
 ) -> None:
-    seen, _ = survive(cute_cluster, work, kills=3, every_s=2)
-    assert seen.count > 0
-    assert (seen.lost, seen.doubled) == (0, 0)
+    report, found = await drilled(cute_cluster, partial(numbers, client), 3 * ["kill-leader"])
+    assert (report.verdict, report.violations) == ("PASS", [])
+    assert found["records"] > 0

@@ -1,7 +1,7 @@
 """Whatever strangers send to the leader: others are served, it leads on, its memory is bounded, and
 nodes find each other.
 
-How long an honest client waits is measured by `trials/floods.py`.
+How long an honest client waits is measured by `make floods`.
 """
 
 from __future__ import annotations

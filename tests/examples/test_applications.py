@@ -1,14 +1,20 @@
-"""The applications in this folder; `trials/applications.py` has them at work for longer."""
+"""The applications in this folder; `make applications` has them at work for longer."""
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 
 from cute_logger.testing import CuteCluster
-from trials.applications import survive
+from trials.drills.applications import keep_busy
+from trials.drills.drilled import drilled
 
 
-def test_nothing_is_lost_and_nothing_done_twice(cute_cluster: CuteCluster, tmp_path: Path) -> None:
-    outcome = survive(cute_cluster, tmp_path / "app.log", seconds=7, program_every_s=1)
-    assert min(outcome.work.count, outcome.leaders_killed, outcome.programs_killed) > 0
-    assert {*outcome.mistakes.values()} == {(0, 0, 0)}
+async def test_nothing_is_lost_and_nothing_done_twice(
+    cute_cluster: CuteCluster, tmp_path: Path
+) -> None:
+    work = partial(keep_busy, tmp_path / "app.log", 1)
+    report, found = await drilled(cute_cluster, work, 2 * ["kill-leader"])
+    assert (report.verdict, report.violations) == ("PASS", [])
+    assert len(report.events) == 2
+    assert min(found["orders, lines and jobs each"], found["programs killed"]) > 0

@@ -1,6 +1,6 @@
 """Measure a local cluster of three nodes from every side, and write down what came out.
 
-    python -m trials.bench [--quick] [--rounds 3] [--data FOLDER] [--only CASE …] [--results FOLDER]
+    python -m trials.bench [--quick] [--rounds 3] [--seconds 8] [--failovers 20] [--only CASE …]
 
 Produce, read and tail as `cute bench` does; failover of every kind, start, idle processors, memory,
 CPU time per record; beside it what the machine's disk, memory and loopback can do at best. Some 18
@@ -16,7 +16,6 @@ import dataclasses
 import os
 import shutil
 import sys
-import tempfile
 import time
 from collections import defaultdict
 from dataclasses import asdict, dataclass, field
@@ -238,39 +237,20 @@ def raw_of(findings: Findings, description: dict[str, str], limits: dict[str, fl
     }
 
 
-def arguments_of() -> argparse.Namespace:
+def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="two minutes, to see that it works")
-    parser.add_argument("--rounds", type=int, help="on a new cluster each")
     parser.add_argument(
         "--only", nargs="+", default=[""], metavar="WORD", help="cases with a word, failover"
     )
-    report.add_folders(parser)
-    return parser.parse_args()
-
-
-def main() -> int:
-    arguments = arguments_of()
-    plan = QUICK if arguments.quick else FULL
-    if arguments.rounds:
-        plan = dataclasses.replace(plan, rounds=arguments.rounds)
+    arguments, plan = report.parse_with_plan(parser, FULL, QUICK)
     cases = [case for case in matrix(plan) if any(word in case.name for word in arguments.only)]
     if not any(word in "failover" for word in arguments.only):
         plan = dataclasses.replace(plan, failovers=0)
-    arguments.data.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix="bench-", dir=arguments.data))
-    begun = time.monotonic()
-    try:
-        busy = machine.busy_share()
+    begun, busy = time.monotonic(), machine.busy_share()
+    with report.scratch(arguments.data, "bench") as folder:
         description, limits = machine.description(), machine.limits(folder, plan.floor_rounds)
         findings = asyncio.run(measure_all(plan, cases, folder))
-    finally:
-        shutil.rmtree(folder)
-    quick = " --quick" if arguments.quick else ""
-    head = (
-        f"`trials.bench{quick}`; {100 * busy:.0f} % of the processors were busy with something"
-        " else before it began."
-    )
+    head = report.how_run("bench", busy)
     machine_text = report.machine_table(description, limits)
     text = text_of(findings, head, machine_text, plan, time.monotonic() - begun)
     raw = raw_of(findings, description, limits)

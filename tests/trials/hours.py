@@ -13,23 +13,21 @@ import argparse
 import asyncio
 import os
 import random
-import shutil
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
+from math import nan
 from pathlib import Path
-from urllib.request import urlopen
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 
 from cute_logger.client import AsyncClient, OffsetTrimmed, TxAppend
 from cute_logger.node.cli.local_cluster import NodeProcess
 from trials.tools.processes import cpu_s_of, rss_mib
-from trials.tools.report import BUILD
-from trials.tools.systems import CuteSystem, cute_cluster
+from trials.tools.report import BUILD, scratch
+from trials.tools.systems import CuteSystem, cute_cluster, metrics_of
 
 KEPT = {"segment.bytes": "2MiB", "retention.bytes": "16MiB"}
 STREAMS = ("orders", "invoices", "jobs", "dead", "topic")
@@ -115,13 +113,11 @@ class Load:
                 await asyncio.sleep(0.05)
 
 
-def figures(node: NodeProcess) -> str:
+async def figures(node: NodeProcess) -> str:
     """Memory, open files, threads, and how long the last checkpoint took."""
     proc = Path(f"/proc/{node.process.pid}")
-    files, threads = (len(list((proc / name).iterdir())) for name in ("fd", "task"))
-    with urlopen(f"{node.place.http}/metrics", timeout=10) as answer:
-        lines = dict(line.rsplit(" ", 1) for line in answer.read().decode().splitlines())
-    checkpoint_ms = 1000 * float(lines.get("cute_checkpoint_seconds", "nan"))
+    files, threads = (len(os.listdir(proc / name)) for name in ("fd", "task"))
+    checkpoint_ms = 1000 * (await metrics_of(node)).get("cute_checkpoint_seconds", nan)
     return f"{rss_mib(node.process.pid):.0f} {files} {threads} {checkpoint_ms:.0f}"
 
 
@@ -139,7 +135,7 @@ async def run(folder: Path, minutes: float, every_s: float) -> None:
             passed_s = time.monotonic() - now
             rate = (load.done.total() - load.done["tailed"] - done) / passed_s
             cores = (cpu_s_of(cluster.pids) - cpu_s) / passed_s
-            nodes = [await asyncio.to_thread(figures, node) for node in cluster.nodes.values()]
+            nodes = [await figures(node) for node in cluster.nodes.values()]
             leader = (await cluster.leader()).place.id
             minute = (time.monotonic() - before) / 60
             row = [f"{minute:.0f}", *nodes, leader, f"{rate:.0f}", f"{cores:.2f}"]
@@ -155,12 +151,8 @@ def main() -> None:
     parser.add_argument("--minutes", type=float, default=120)
     parser.add_argument("--every", type=float, default=60, help="seconds between two rows")
     arguments = parser.parse_args()
-    BUILD.mkdir(exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix="hours-", dir=BUILD))
-    try:
+    with scratch(BUILD, "hours") as folder:
         asyncio.run(run(folder, arguments.minutes, arguments.every))
-    finally:
-        shutil.rmtree(folder)
 
 
 if __name__ == "__main__":

@@ -14,7 +14,6 @@ import asyncio
 import os
 import shutil
 import sys
-import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -186,19 +185,10 @@ def main() -> int:
     report.add_folders(parser)
     arguments = parser.parse_args()
     plan = QUICK if arguments.quick else FULL
-    arguments.data.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix="growth-", dir=arguments.data))
-    try:
-        busy = machine.busy_share()
-        description = machine.description()
+    busy, description = machine.busy_share(), machine.description()
+    with report.scratch(arguments.data, "growth") as folder:
         curves = asyncio.run(measure_all(plan, arguments.only, folder))
-    finally:
-        shutil.rmtree(folder)
-    quick = " --quick" if arguments.quick else ""
-    head = (
-        f"`trials.growth.growth{quick}`; {100 * busy:.0f} % of the processors were busy with"
-        f" something else before it began. {'; '.join(f'{a} {b}' for a, b in description.items())}."
-    )
+    head = f"{report.how_run('growth.growth', busy)} {report.described(description)}."
     text = text_of(curves, head)
     raw = {"machine": description, "curves": {curve.name: curve.raw() for curve in curves}}
     path = report.write(arguments.results, "growth", text, raw, plots_of(curves))

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 import random
-import signal
 import statistics
 import time
 from collections.abc import Sequence
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
-from trials.catchup import until_ready
 from trials.growth.nodes import checkpoints, open_files
 from trials.growth.report import Point
 from trials.tools.processes import rss_mib_of
@@ -91,15 +89,10 @@ async def _read_ms(client: AsyncClient, records: int) -> float:
 
 async def _restart_s(cluster: CuteSystem) -> float:
     """Kill a follower and start it, several times; from its start until it is ready."""
-    leader = await cluster.leader()
-    node = next(node for node in cluster.nodes.values() if node is not leader)
+    node = await cluster.follower()
     taken = []
     for _ in range(RESTARTS):
-        cluster.nodes[node.place.id].signal(signal.SIGKILL)
-        await cluster.nodes[node.place.id].process.wait()
-        begun = time.monotonic()
-        await cluster.start_node(node.place.id)
+        await cluster.kill(cluster.nodes[node.place.id])
         async with asyncio.timeout(60):
-            await until_ready(cluster.nodes[node.place.id])
-        taken.append(time.monotonic() - begun)
+            taken.append(await cluster.until_back(node.place.id))
     return statistics.median(taken)

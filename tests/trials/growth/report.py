@@ -1,4 +1,4 @@
-"""What `growth.py` measured as tables, plots and JSON, with the reasons from `growth.md`."""
+"""The curves of `growth.py` as tables, plots and JSON, with the reasons from `reasons.md`."""
 
 from __future__ import annotations
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from trials.growth import growth
-from trials.growth.nodes import plain_metrics
 from trials.growth.report import (
     NEXT_LIMIT,
     REASONS,
@@ -14,6 +13,7 @@ from trials.growth.report import (
     reasons_in,
     text_of,
 )
+from trials.tools.systems import plain_metrics
 
 NODES = Curve(
     "nodes",

@@ -1,35 +1,30 @@
 """Each of Kafka's clients sends, copies in transactions and consumes while leaders are killed.
 
-    python -m trials.kafka.clients [--seconds 30] [--every 5] [--only aiokafka,kcat]
-
 A client is a program beside this one, `with_NAME`. It sends the numbers that it reads from its
 standard input to one topic, as an idempotent producer, and says `sent N` once N is acknowledged.
 Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
 says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
 topic.
-
-Exits 1 if a number was lost, doubled or moved in a topic, or was never seen.
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from cute_logger import Client, Record
+from cute_logger import Client
 from cute_logger.testing import CuteCluster
-from trials.tools import machine, report
+from trials.tools import report
+from trials.tools.trial import Trial
 
 FOLDER: Final = Path(__file__).parent
 CLIENTS: Final[Mapping[str, Sequence[str]]] = {
@@ -130,7 +125,8 @@ class Work:
         """Return the figures of the report."""
         wrong = 0
         for topic in self.topics:
-            values = [int(record.value or b"") for record in records_of(log, topic)]
+            records = log.read_iter(topic, consistency="linearizable")
+            values = [int(record.value or b"") for record in records]
             wrong += values != [*range(self.count)]
         return {
             "numbers": self.count,
@@ -140,14 +136,6 @@ class Work:
             "longest without an acknowledgement, s": round(self.sent.longest_gap_s, 2),
             "longest without one seen, s": round(self.seen.longest_gap_s, 2),
         }
-
-
-def records_of(log: Client, topic: str) -> Iterator[Record]:
-    """Yield all that a stream has now."""
-    offset = 0
-    while records := log.read(topic, offset=offset, limit=5000, consistency="linearizable"):
-        yield from records
-        offset = records[-1].offset + 1
 
 
 def available() -> list[str]:
@@ -185,38 +173,17 @@ def until_seen(works: Iterable[Work]) -> None:
         time.sleep(0.05)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--seconds", type=float, default=30, help="of each client")
-    parser.add_argument("--every", type=float, default=5, help="seconds, a leader is killed")
-    parser.add_argument("--only", help="clients, with commas")
-    report.add_folders(parser)
-    arguments = parser.parse_args()
-    busy = os.getloadavg()[0]
-    kills = max(1, int(arguments.seconds / arguments.every))
-    arguments.data.mkdir(parents=True, exist_ok=True)
-    found: dict[str, dict[str, float]] = {}
-    for name in arguments.only.split(",") if arguments.only else available():
-        with (
-            tempfile.TemporaryDirectory(prefix="kafka-clients-", dir=arguments.data) as folder,
-            CuteCluster(Path(folder)) as cluster,
-        ):
-            work = survive(cluster, [name], kills=kills, every_s=arguments.every)[name]
-            found[name] = work.judge(cluster.client())
-        print(name, found[name], *work.troubles, sep="\n  ", file=sys.stderr)
-    text = (
-        f"# Kafka's clients while leader after leader dies, {time.strftime('%Y-%m-%d')}\n\n"
-        f"`trials.kafka.clients`: {kills} times, every {arguments.every:g} s or as soon as all"
-        " three nodes serve again, the leader gets `kill -9`, while one client after the other"
-        f" sends {1 / PAUSE_S:.0f} numbers a second, copies them in transactions, if it has them,"
-        " and consumes them in a group;"
-        f" {report.described(machine.description())}; load before the start {busy:.1f}.\n\n"
-        + report.figures_table("client", found)
-    )
-    path = report.write(arguments.results, "kafka-clients", text, found, {})
-    print(f"\n{text}\n{os.path.relpath(path)}")
-    return int(any(each[key] for each in found.values() for key in MUST_BE_0))
+def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
+    """One of Kafka's clients after the other works while leaders get `kill -9`.
 
-
-if __name__ == "__main__":
-    sys.exit(main())
+    It sends 100 numbers a second, copies them in transactions if it has them, and consumes them in
+    a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
+    """
+    for name in only.split(",") if only else available():
+        with CuteCluster(trial.folder / name) as cluster:
+            work = survive(cluster, [name], kills=kills, every_s=every_s)[name]
+            found = work.judge(cluster.client())
+        print(*work.troubles, sep="\n", file=sys.stderr)
+        trial.note(name, found)
+        for figure in MUST_BE_0:
+            trial.expect(not found[figure], f"{name}, {figure}: {found[figure]}")

@@ -1,6 +1,6 @@
 """Measure Cute Logger beside NATS JetStream, etcd, RabbitMQ and ZooKeeper at equal durability.
 
-    python -m trials.peers.peers [--quick] [--rounds 3] [--only PEER …] [--data FOLDER]
+    python -m trials.peers.peers [--quick] [--rounds 3] [--seconds 8] [--only PEER …]
 
 Three nodes each on loopback, one system at a time, in turn, again in every round: ratios are taken
 within a round. Every append is fsynced on a majority before it is acknowledged. Clients are the
@@ -13,11 +13,9 @@ from __future__ import annotations
 
 import argparse
 import asyncio
-import dataclasses
 import os
 import shutil
 import sys
-import tempfile
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -112,28 +110,14 @@ async def measure_all(
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--quick", action="store_true", help="eight minutes, to see that it works")
-    parser.add_argument("--rounds", type=int)
     parser.add_argument("--only", nargs="+", choices=peers.NAMES, default=[*peers.NAMES])
-    report.add_folders(parser)
-    arguments = parser.parse_args()
-    plan = QUICK if arguments.quick else FULL
-    if arguments.rounds:
-        plan = dataclasses.replace(plan, rounds=arguments.rounds)
+    arguments, plan = report.parse_with_plan(parser, FULL, QUICK)
     makers, missing = systems_of(arguments.only)
-    arguments.data.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix="peers-", dir=arguments.data)).resolve()
-    try:
-        busy = machine.busy_share()
+    busy = machine.busy_share()
+    with report.scratch(arguments.data, "peers") as folder:
         description, limits = machine.description(), machine.limits(folder, plan.floor_rounds)
         all_findings = asyncio.run(measure_all(makers, plan, folder))
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
-    quick = " --quick" if arguments.quick else ""
-    head = (
-        f"`trials.peers.peers{quick}`; {100 * busy:.0f} % of the processors were busy with"
-        f" something else before it began.\n\n{report.machine_table(description, limits)}"
-    )
+    head = f"{report.how_run('peers.peers', busy)}\n\n{report.machine_table(description, limits)}"
     text = text_of(all_findings, [make() for make in makers], missing, plan, head)
     raw = {"machine": description, "limits": limits, "systems": raw_of(all_findings)}
     path = report.write(arguments.results, "peers", text, raw, plots_of(all_findings, plan))

@@ -1,4 +1,4 @@
-"""What `bench_peers.py` found, as tables, plots and JSON."""
+"""The findings of `peers.py`, as tables, plots and JSON."""
 
 from __future__ import annotations
 

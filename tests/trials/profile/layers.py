@@ -19,7 +19,6 @@ import os
 import re
 import shutil
 import sys
-import tempfile
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -197,17 +196,13 @@ def main() -> int:
         for size in arguments.sizes
     ]
     cases.insert(0, Case(Kind.ONE_IN_FLIGHT, 1000, seconds=times[0], warm_up_s=times[1]))
-    arguments.data.mkdir(parents=True, exist_ok=True)
-    folder = Path(tempfile.mkdtemp(prefix="profile-", dir=arguments.data)).resolve()
     busy = machine.busy_share()
-    try:
+    with report.scratch(arguments.data, "profile") as folder:
         limits = machine.limits(folder, 500)
         found = asyncio.run(run(cases, folder))
-    finally:
-        shutil.rmtree(folder, ignore_errors=True)
     text = (
-        f"# Where the time goes, {time.strftime('%Y-%m-%d')}\n\n`trials.profile.layers`;"
-        f" {100 * busy:.0f} % of the processors were busy with something else before it began. "
+        f"# Where the time goes, {time.strftime('%Y-%m-%d')}\n\n"
+        f"{report.how_run('profile.layers', busy)} "
         f"{report.machine_table(machine.description(), limits)}\n"
         "CPU time of the leader, one of two followers, and one client process, by layer of the"
         " event loop and by the other threads; times by the kernel's count, layers by samples.\n\n"

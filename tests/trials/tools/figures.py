@@ -11,7 +11,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from cute_logger.node.cli.bench.case import Case
+from cute_logger.node.cli.bench.case import Case, Kind
 from cute_logger.node.cli.bench.runner import measure
 from cute_logger.node.cli.bench.share import Outcome
 from cute_logger.node.cli.bench.target import Target
@@ -43,6 +43,13 @@ class Measured:
     def cpu_us(self) -> float:
         """The same, with the clients'."""
         return self.nodes_cpu_us + self.outcome.client_cpu_us
+
+    def figures(self) -> dict[str, float]:
+        """Return columns of a report: the rate of batches, or the latency of single appends."""
+        if self.outcome.case.kind is Kind.PIPELINED:
+            return {"records/s": self.outcome.records_per_s, "CPU µs": self.cpu_us}
+        latency = self.outcome.latency_ms
+        return {"p50 ms": latency["p50"], "p99 ms": latency["p99"], "CPU µs": self.cpu_us}
 
 
 async def run_case(system: System, admin: Target, case: Case) -> Measured:

@@ -15,6 +15,11 @@ def rss_mib(pid: int) -> float:
         return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE") / MIB
 
 
+def anonymous_mib(pid: int) -> float:
+    """Resident memory without mapped files, which the kernel takes back when it wants."""
+    return int(read_text(f"/proc/{pid}/status").partition("RssAnon:")[2].split()[0]) / 1024
+
+
 def rss_mib_of(pids: Iterable[int]) -> float:
     return sum(map(rss_mib, pids))
 

@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
+import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Protocol
+
+import aiohttp
 
 from cute_logger.client import AsyncClient
 from cute_logger.node.cli.bench.case import Case, Kind
@@ -98,11 +101,26 @@ class CuteSystem:
         """Wait until all living nodes agree on a leader."""
         return self.nodes[await leader_of([*self.nodes.values()])]
 
+    async def follower(self) -> NodeProcess:
+        leader = await self.leader()
+        return next(node for node in self.nodes.values() if node is not leader)
+
+    async def until_back(self, node: str) -> float:
+        """Start a node; return the seconds until it is ready."""
+        began = time.monotonic()
+        await self.start_node(node)
+        async with aiohttp.ClientSession(raise_for_status=True) as session:
+            while True:
+                with suppress(aiohttp.ClientError):
+                    async with session.get(f"{self.nodes[node].place.http}/readyz"):
+                        return time.monotonic() - began
+                await asyncio.sleep(0.02)
+
     def target(self) -> Target:
         return CuteTarget(self.servers, ADMIN)
 
-    async def kill(self, node: NodeProcess) -> None:
-        node.signal(signal.SIGKILL)
+    async def kill(self, node: NodeProcess, how: signal.Signals = signal.SIGKILL) -> None:
+        node.signal(how)
         await node.process.wait()
 
     async def kill_leader(self) -> None:
@@ -144,10 +162,21 @@ class CuteSystem:
 
 
 class CuteByHttp(CuteSystem):
-    """Single appends go by plain HTTP, not through the client and the fast door."""
+    """Single appends go by plain HTTP, not through the client and its frames."""
 
     client = "HTTP"
     worker = (sys.executable, "-m", "trials.tools.http_worker")
+
+
+async def metrics_of(node: NodeProcess) -> dict[str, float]:
+    async with aiohttp.request("GET", f"{node.place.http}/metrics") as answer:
+        return plain_metrics(await answer.text())
+
+
+def plain_metrics(text: str) -> dict[str, float]:
+    """Read the metrics without labels."""
+    lines = [line.split() for line in text.splitlines() if line and line[0] not in "#"]
+    return {name: float(value) for name, value, *_ in lines if "{" not in name}
 
 
 @asynccontextmanager

@@ -1,6 +1,6 @@
-"""What one small append makes each process do: counts, not times.
+"""The work that one small append makes each process do: counts, not times.
 
-    python -m trials.tools.counting DOOR URL
+    python -m trials.loads.counts DOOR URL
 
 is a client: for each line of its input, a number, it appends as many records, one at a time.
 """
@@ -16,9 +16,10 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping
-from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import ExitStack, asynccontextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -27,82 +28,60 @@ import pytest
 from aiokafka import AIOKafkaProducer
 
 from cute_logger.client import AsyncClient
-from support.certificates import certified
 from support.processes import ProcessCluster
 from support.tracing import attach, detach
+from trials.tools.process_cluster import process_cluster
+from trials.tools.report import scratch
+from trials.tools.trial import Trial
 
 OURS: Final = ("cute_logger/", "pysyncobj/")
 SEND: Final = "peers/links.py:Outbound.send"
 TOKEN: Final = "a-root-token-for-counting"
+NAMED: Final = 6
+"""The number of most frequent system calls that the report names."""
 _VALUE: Final = b"x" * 1000
 
 Append: TypeAlias = Callable[[], Awaitable[Any]]
 Look: TypeAlias = Callable[
     [Path, Mapping[str, int], Callable[[], None], int], dict[str, dict[str, Any]]
 ]
-"""Takes a folder, pids by process, what appends, and how many; returns fields of Counts."""
+"""Takes a folder, pids by process, what appends, and how many; returns figures by process."""
 
 
-@dataclass(frozen=True)
-class Counts:
-    """Of one process, for one append of many, one after the other."""
+async def counts(trial: Trial, appends: int = 400, only: str = "frames,HTTP,Kafka") -> None:
+    """Calls of our Python functions, system calls, wake-ups and messages for one append of 1 KB.
 
-    calls: float
-    """Of our Python functions."""
-    system_calls: dict[str, float]
-    """By name."""
-    wake_ups: float
-    """So often a thread had slept and went on."""
-    messages: float
-    """To other nodes, heartbeats included."""
-
-
-def why_not() -> str | None:
-    return None if shutil.which("strace") else "there is no strace"
-
-
-async def count(folder: Path, door: str, appends: int, *, is_secure: bool) -> dict[str, Counts]:
-    """What the leader, its followers and the client do for an append through that door.
-
-    Python is asked in other processes than the kernel: to count calls takes time, and threads that
-    take longer wait for each other otherwise.
+    Counts move less with the machine and the day than times do; other work still adds to them.
+    Messages are those to other nodes, heartbeats included. Needs strace.
     """
-    seen: list[dict[str, Any]] = []
-    for look, variables in (
-        (_look_at_kernel, {}),
-        (_look_at_python, {"PYTHONPATH": str(Path(__file__).parent / "counted")}),
-    ):
-        data = folder / look.__name__
-        data.mkdir()
-        with _cluster(data, variables, is_secure=is_secure) as cluster:
-            seen.append(await _at_work(cluster, door, look, appends))
-    kernel, python = seen
-    return {name: Counts(**kernel[name], **python[name]) for name in kernel}
+    if not shutil.which("strace"):
+        raise SystemExit("there is no strace")
+    # Python is asked in other processes than the kernel: to count calls takes time, and threads
+    # that take longer wait for each other otherwise.
+    looks = ((_look_at_python, str(Path(__file__).parent / "counted")), (_look_at_kernel, ""))
+    for is_secure, door, (look, path) in product((False, True), only.split(","), looks):
+        title = f"{door}, TLS and a token" if is_secure else door
+        with scratch(trial.folder, door) as folder:
+            async with _cluster(folder, path, is_secure=is_secure) as cluster:
+                found = await _at_work(cluster, door, look, appends)
+        for name, figures in found.items():
+            by_name = Counter(figures.pop("by name", {})).most_common(NAMED)
+            trial.note(f"{title}: {name}", figures)
+            if told := ", ".join(f"{call} {times:.1f}" for call, times in by_name):
+                trial.remark(f"{title}: {name}: {told}.")
 
 
-@contextmanager
-def _cluster(
-    folder: Path, variables: Mapping[str, str], *, is_secure: bool
-) -> Iterator[ProcessCluster]:
-    settings: tuple[str, ...] = ()
-    certificates, variables = None, {"COUNTED": str(folder), **variables}
-    if is_secure:
-        certificates, secret = folder / "certificates", folder / "root"
-        certified(certificates, "n1", "n2", "n3")
-        secret.write_text(TOKEN)
-        secret.chmod(0o600)
-        settings = ("--root-token-file", str(secret))
-        variables |= {"CUTE_TOKEN": TOKEN, "CUTE_CA": str(certificates / "ca.pem")}
+@asynccontextmanager
+async def _cluster(folder: Path, path: str, *, is_secure: bool) -> AsyncIterator[ProcessCluster]:
+    """Yield nodes; they and all processes started meanwhile have `path` as their PYTHONPATH."""
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in variables.items():
-            patch.setenv(name, value)
-        cluster = ProcessCluster(folder, settings=settings, certificates=certificates)
-        cluster.variables |= variables
-        try:
-            cluster.start()
+        patch.setenv("COUNTED", str(folder))
+        patch.setenv("PYTHONPATH", path)
+        token = TOKEN if is_secure else None
+        async with process_cluster(folder, speaks_tls=is_secure, root_token=token) as cluster:
+            for name, value in cluster.variables.items():
+                patch.setenv(name, value)
             yield cluster
-        finally:
-            cluster.stop()
 
 
 async def _at_work(
@@ -129,7 +108,7 @@ async def _at_work(
 def _client_of(url: str, door: str) -> subprocess.Popen[bytes]:
     paths = (os.environ.get("PYTHONPATH", ""), str(Path(__file__).parents[2]))
     return subprocess.Popen(
-        [sys.executable, "-m", "trials.tools.counting", door, url],
+        [sys.executable, "-m", "trials.loads.counts", door, url],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         env=os.environ | {"PYTHONPATH": os.pathsep.join(filter(None, paths))},
@@ -155,9 +134,10 @@ def _look_at_kernel(
         for name, pid in pids.items():
             stack.callback(detach, attach(pid, logs[name], "--summary-only"))
         work()
+    made = {name: _summary(logs[name], appends) for name in pids}
     return {
-        name: {"wake_ups": wake_ups[name], "system_calls": _summary(logs[name], appends)}
-        for name in pids
+        name: {"system calls": sum(each.values()), "wake-ups": wake_ups[name], "by name": each}
+        for name, each in made.items()
     }
 
 
@@ -173,13 +153,13 @@ def _look_at_python(
         return sum(n for name, n in calls.items() if any(part in name for part in parts)) / appends
 
     return {
-        name: {"calls": total(calls, *OURS), "messages": total(calls, SEND)}
+        name: {"Python calls": total(calls, *OURS), "messages": total(calls, SEND)}
         for name, calls in called.items()
     }
 
 
 def _calls(folder: Path, pid: int) -> dict[str, int]:
-    """What it has called since it was asked before."""
+    """Return what a process has called since it was asked before."""
     path = folder / f"{pid}.json"
     os.kill(pid, signal.SIGUSR2)
     deadline = time.monotonic() + 30
@@ -262,7 +242,6 @@ async def _by_kafka(
 
 
 _DOORS = {"frames": _by_frames, "HTTP": _by_http, "Kafka": _by_kafka}
-DOORS = tuple(_DOORS)
 
 
 if __name__ == "__main__":
