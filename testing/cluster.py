@@ -8,7 +8,6 @@ from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 from ..client import Client, Forbidden
@@ -18,7 +17,7 @@ from .local_node import LocalNode
 
 NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
-"""Nodes may take so long to follow a leader; a busy machine needs some seconds."""
+"""The longest wait for nodes to follow a leader; a busy machine needs some seconds."""
 POLL_S: Final = 0.01
 
 
@@ -41,7 +40,7 @@ class CuteCluster:
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._clients: list[Client] = []
         self.is_harmed = False
-        """Was there ever a fault?"""
+        """True once any fault was done, healed or not."""
         try:
             self._start()
         except BaseException:
@@ -51,12 +50,7 @@ class CuteCluster:
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -116,11 +110,11 @@ class CuteCluster:
         return leader
 
     def kill(self, node: str) -> None:
-        """kill -9; `restart` or `heal` brings it back."""
+        """Kill the node as `kill -9` does; `restart` or `heal` brings it back."""
         self._harm(node).kill()
 
     def pause(self, node: str) -> None:
-        """Stop it from doing anything, connections open, as a machine that hangs."""
+        """Freeze the node with its connections open, like a machine that hangs."""
         self._harm(node).pause()
 
     def partition(self, *sides: Iterable[str]) -> None:
@@ -138,16 +132,16 @@ class CuteCluster:
             node.cut_off(self._nodes.keys() - heard)
 
     def shift_clock(self, node: str, seconds: float) -> None:
-        """Have its wall clock show the true time and `seconds` more, or less."""
+        """Set the node's wall clock `seconds` ahead of the true time; behind it if negative."""
         self._harm(node).shift_clock(seconds)
 
     def restart(self, node: str) -> None:
-        """Stop it in order if it runs, start it, and wait until it serves, if it can."""
+        """Stop the node in order if it runs, start it, and wait until it serves, if it can."""
         self._harm(node).stop()
         self._start(node)
 
     def wipe(self, node: str) -> None:
-        """Kill it, and start it with an empty disk; wait until it has fetched all, if it can."""
+        """Kill the node, start it with an empty disk, and wait for it to catch up, if it can."""
         self._harm(node).kill()
         self._nodes[node].wipe()
         self._start(node)
@@ -174,7 +168,7 @@ class CuteCluster:
             self._wait_for_leader(with_all=True)
 
     def _wait_for_leader(self, *, with_all: bool) -> str:
-        """Return the node that a majority follows, `with_all` once all follow whom it reaches."""
+        """Return the node that a majority follows; `with_all`: once all that it reaches do."""
         deadline = time.monotonic() + SETTLE_S
         while True:
             answers = {name: ask(self._nodes[name].place) for name in self._working()}
@@ -199,7 +193,7 @@ class CuteCluster:
         ]
 
     def _reached_by(self, name: str) -> list[str]:
-        """The nodes that work and hear this one, itself among them; none if it does not work."""
+        """Return the working nodes that hear this one, itself included; none if it is down."""
         working = self._working()
         cut_off = self._nodes[name].cut_off_from
         return [other for other in working if other not in cut_off] if name in working else []

@@ -34,7 +34,7 @@ with quick_imports():
     from ..replication.raft.messages import Message
 
 CONNECT_S: Final = 1.0
-"""A node tries so long to connect to the leader before it gives up."""
+"""The time for which a node tries to connect to the leader before it gives up."""
 _true_time_ns: Final = time.time_ns
 _orders: Final = open(0, "rb", buffering=0)  # noqa: SIM115  # open as long as the process lives
 """Stdin without a buffer, whose lock a thread would hold when the process ends."""
@@ -48,7 +48,7 @@ class Faults:
         self.cut_off_from: frozenset[str] = frozenset()
 
     def take(self, line: bytes) -> frozenset[str]:
-        """Put these in force instead; return the nodes that can be reached again."""
+        """Put the faults of a line of JSON in force; return the nodes that can be reached again."""
         told = json.loads(line)
         before, self.cut_off_from = self.cut_off_from, frozenset(told["cut_off_from"])
         self.clock_shift_ns = told["clock_shift_ns"]
@@ -81,7 +81,7 @@ class FaultyPeers(Peers):
         os.write(sys.stdout.fileno(), b"\n")
 
     def _reconnect(self, peers: Iterable[str]) -> None:
-        """Begin anew: a connection that lives has never lost a message."""
+        """Abort the connections to these peers: one that lives must never have lost a message."""
         for peer in peers & self.outbound.keys():
             self.outbound[peer].transport.abort()
 
@@ -97,7 +97,7 @@ class FaultyForwarder(forward.Forwarder):
 
 
 def put_seams_in() -> None:
-    """Have the node use what is above in place of its own parts."""
+    """Replace the node's clock, peers and forwarder by the faulty ones."""
     replaced: list[tuple[Any, str, Any]] = [
         (time, "time_ns", _faults.time_ns),
         (time, "time", lambda: _faults.time_ns() / 1e9),

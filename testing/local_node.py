@@ -17,7 +17,7 @@ STOP_S: Final = 30.0
 
 
 class LocalNode:
-    """Faults outlast the process: the next one begins with them."""
+    """A node's process and its faults, which outlast it: the next process begins with them."""
 
     def __init__(self, place: NodePlace, places: Sequence[NodePlace]) -> None:
         self.place = place
@@ -27,14 +27,14 @@ class LocalNode:
         self._command = node_command("cute_logger.testing.faulty_node", place, places)
         self._process: subprocess.Popen[bytes] | None = None
         self._unconfirmed = 0
-        """Changes of faults that the process has not yet said are in force."""
+        """The number of changes of faults that the process has not confirmed yet."""
 
     @property
     def is_running(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
     def start(self) -> None:
-        """Start it if it does not run; returns at once."""
+        """Start the process if it does not run, without waiting for it."""
         if self.is_running:
             return
         with open_log(self.place) as log:
@@ -51,14 +51,14 @@ class LocalNode:
         self._tell()
 
     def kill(self) -> None:
-        """kill -9, and wait until it is gone."""
+        """Kill the process as `kill -9` does, and wait until it is gone."""
         if self._process is not None:
             self._process.kill()
             self._process.communicate()
             self.is_paused = False
 
     def stop(self) -> None:
-        """Let it end in order, or kill it if it cannot."""
+        """Let the process end in order, or kill it if it cannot."""
         if self._process is not None and self.is_running and not self.is_paused:
             self._process.terminate()
             with suppress(subprocess.TimeoutExpired):
@@ -66,7 +66,7 @@ class LocalNode:
         self.kill()
 
     def wipe(self) -> None:
-        """Take its data from a node that does not run."""
+        """Remove the data folder of a node that does not run."""
         shutil.rmtree(self.place.data)
 
     def pause(self) -> None:
@@ -84,12 +84,12 @@ class LocalNode:
             self._confirm()
 
     def cut_off(self, others: Iterable[str]) -> None:
-        """Have it hear and reach these no more, and all others again."""
+        """Cut the node off from these nodes, and from no others."""
         self.cut_off_from = frozenset(others)
         self._change()
 
     def shift_clock(self, seconds: float) -> None:
-        """Have its wall clock show the true time and so much more."""
+        """Set the node's wall clock so many seconds ahead of the true time."""
         self._clock_shift_ns = int(seconds * 1e9)
         self._change()
 
@@ -108,7 +108,7 @@ class LocalNode:
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")
 
     def _confirm(self) -> None:
-        """Wait until it has done what it was told, or has ended."""
+        """Wait until the process has put all changes of faults in force, or has ended."""
         assert self._process is not None
         assert self._process.stdout is not None
         while self._unconfirmed and self._process.stdout.readline():

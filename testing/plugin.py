@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 def _cute_clusters(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[[], CuteCluster]]:
-    """Return what gives each test a cluster: the one before if that is as new, else a new one."""
+    """Yield a function that returns the last cluster if that is as new, else a new one."""
     try:
         from .cluster import CuteCluster
     except ModuleNotFoundError as error:

@@ -23,7 +23,7 @@ from .observations import HEADER, Append, Observations, Read, mark_of
 
 Value: TypeAlias = Record | bytes | str | None
 _numbers: Final = map((secrets.token_hex(4) + "-{}").format, itertools.count())
-"""No drill before this one had them."""
+"""Numbers for records and clients, unique across drills."""
 
 
 class ObservedClient(AsyncClient):
@@ -86,7 +86,7 @@ class ObservedClient(AsyncClient):
         return receipt
 
     def producer(self, stream: str, **options: Any) -> BatchingProducer:
-        """Return one of which each `send` is judged."""
+        """Return a producer of which each `send` is judged."""
         producer = super().producer(stream, **options)
         send = producer.send
 
@@ -117,7 +117,7 @@ class ObservedClient(AsyncClient):
         return page
 
     async def delete_stream(self, name: str, **options: Any) -> None:
-        self._seen.forget(name)  # at once: who is stopped now never hears that it is gone
+        self._seen.forget(name)  # first: a caller cancelled meanwhile never hears that it is gone
         await super().delete_stream(name, **options)
 
     def _begin(

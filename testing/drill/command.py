@@ -25,7 +25,7 @@ from .page import VIOLATIONS_SHOWN, done_in_words, found_in_words, page_of
 from .workload import workload_of
 
 PERIOD_MS: Final = Number(1_000, 3_600_000, parse_span_ms, duration_text)
-"""Everything that clients are told is kept in memory."""
+"""A drill's length: an hour at most, since all that clients are told is kept in memory."""
 _FAULTS = "\n".join(f"  {name:18}{fault.summary}" for name, fault in FAULTS.items())
 
 
@@ -46,20 +46,20 @@ Examples:
     "period",
     metavar="TIME",
     default="60s",
-    help="Begin no fault after it.  [default: 60s]",
+    help="Begin no fault after this time.  [default: 60s]",
 )
 @click.option(
     "--faults",
     default="all",
     show_default=True,
     metavar="all|LIST",
-    help="Which, with commas between: done in this order, again and again.",
+    help="Faults, with commas between: done in this order, again and again.",
 )
-@click.option("--seed", type=click.IntRange(0), help="Of the order of all faults, and their nodes.")
+@click.option("--seed", type=click.IntRange(0), help="Fixes the order of faults, and their nodes.")
 @click.option(
     "--workload",
     metavar="MODULE:FUNCTION|COMMAND",
-    help="What has to survive, beside the drill's own clients.",
+    help="A function or command that has to survive, beside the drill's own clients.",
 )
 @click.option(
     "--server",
@@ -127,7 +127,7 @@ def drill(
 
 
 def _on_local_nodes(run: Callable[[Sequence[str], CuteCluster], Report]) -> Report:
-    """Start nodes for it. What they leave behind is kept if anything is wrong."""
+    """Run the drill on new local nodes. Their logs and data are kept if anything is wrong."""
     folder = Path(tempfile.mkdtemp(prefix="cute-drill-"))
     is_well = True
     try:

@@ -25,7 +25,7 @@ from .one_node import NotServed, served_by_each
 from .workload import Workload, WorkloadFailed
 
 HOLD_S: Final = 1.5
-"""Longer than the longest election timeout: a node that is alone has tried to become leader."""
+"""A fault's least duration. Above the election timeout, so that a lone node stands for election."""
 GOES_ON_S: Final = 60.0
 AGAIN_S: Final = 0.05
 
@@ -42,7 +42,7 @@ class Event:
     """The longest time without an acknowledgement, from the fault until writes had gone on."""
 
     def line(self) -> str:
-        """Return it as a line for people."""
+        """Return the line that tells people of the fault."""
         told = f"{self.began_s:6.1f} s  {self.fault} {', '.join(self.nodes)}".rstrip()
         return f"{told}: nothing acknowledged for {self.gap_s:.2f} s"
 
@@ -57,10 +57,10 @@ class Event:
 class Report:
     seen: Observations
     stream: str
-    """The drill's own one."""
+    """The stream of the drill's own clients."""
     began_at: datetime = field(default_factory=lambda: datetime.now().astimezone())
     seconds: float = 0.0
-    """How long clients were at work."""
+    """The time for which clients were at work."""
     events: list[Event] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
     missing: str = ""
@@ -73,7 +73,7 @@ class Report:
         return "VACUOUS" if self.missing else "PASS"
 
     def to_dict(self) -> dict[str, Any]:
-        """For programs."""
+        """Return the report as `--json` prints it."""
         return {
             "verdict": self.verdict,
             "missing": self.missing or None,
@@ -91,7 +91,7 @@ class Report:
 
 
 class Drill:
-    """Done once, by `run`, on one event loop."""
+    """One drill, done once by `run`, on one event loop."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Drill:
         chance: Random,
         tell: Callable[[Event], None],
     ) -> None:
-        """The nodes of a `cluster` can be made to fail. None: others use the one at `urls`.
+        """Drill the local `cluster`, or with None one at `urls` that others use, too.
 
         `tell` is called after each fault.
         """
@@ -174,14 +174,14 @@ class Drill:
         self.report.seconds = self.report.seen.now()
 
     async def _workload_begins(self) -> None:
-        """Wait for its first acknowledgement: some take long to start, and some never append."""
+        """Wait for the workload's first acknowledgement: some start slowly, some never append."""
         with suppress(TimeoutError):
             async with asyncio.timeout(GOES_ON_S):
                 while self._is_idle() and not (self._has_done_its_part or self.report.violations):
                     await asyncio.sleep(AGAIN_S)
 
     def _is_idle(self) -> bool:
-        """Is there a workload of which no append was acknowledged?"""
+        """Return whether there is a workload of which no append was acknowledged."""
         return self._workload is not None and not any(
             each.ended < inf
             for stream, appends in self.report.seen.appends.items()
@@ -245,7 +245,7 @@ class Drill:
         return contents
 
     def _starts(self) -> dict[str, int]:
-        """The first offset to look at in each stream: others may have begun it long ago."""
+        """Return the first offset to judge in each stream: others may have begun it long ago."""
         return {
             stream: 0 if self._cluster is not None else min(offsets)
             for stream, appends in self.report.seen.appends.items()
@@ -259,6 +259,6 @@ class Drill:
 
 
 def plan_of(names: Sequence[str], is_shuffled: bool, chance: Random) -> Iterator[str]:
-    """Yield them for ever, round by round, in their order or each round in another one."""
+    """Yield the faults for ever, round by round: in their order, or shuffled in each round."""
     while True:
         yield from chance.sample(names, len(names)) if is_shuffled else names

@@ -19,7 +19,7 @@ LOOK_AGAIN_S: Final = 0.2
 
 
 class Ground(Protocol):
-    """Where faults are done."""
+    """The drill as its faults see it."""
 
     chance: Random
     admin: AsyncClient
@@ -32,7 +32,7 @@ class Ground(Protocol):
 
 
 Strike: TypeAlias = Callable[[Ground], Awaitable[list[str]]]
-"""Does it and returns to which nodes."""
+"""A function that does a fault, and returns the nodes that it was done to."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,9 +42,9 @@ class Fault:
     is_gentle: bool = False
     """The fault may be done to a cluster that others use."""
     stops_writes: bool = False
-    """Nobody can write before it is healed."""
+    """The fault lets nobody write until it is healed."""
     needs_help: bool = False
-    """A person does it, and only if it was asked for by name."""
+    """The fault is done by a person, and only if it is asked for by name."""
 
 
 def _to_leader(act: Callable[[CuteCluster, str], object]) -> Strike:

@@ -53,7 +53,7 @@ def _of_appends(stream: str, appends: Sequence[Append], served: Served) -> list[
 
 
 def _operation(number: int, stream: str, each: Append) -> Operation:
-    """Return it as the checker of the simulator knows it."""
+    """Return an append as the simulator's checker takes it."""
     operation = Operation(number, stream, each.marks, b"", each.began)
     operation.outcome, operation.ended_at = each.outcome, each.ended
     if each.outcome is Outcome.ACKED:
@@ -73,9 +73,7 @@ def _never_sent(stream: str, appends: Sequence[Append], by_node: ByNode) -> Iter
 
 
 def _of_reads(stream: str, appends: Iterable[Append], reads: Iterable[Read]) -> Iterator[Violation]:
-    """A read sees what was known before it began: to its session, or to anybody if it is
-    linearizable.
-    """
+    """Yield reads that missed what their session knew, or, if linearizable, what anybody knew."""
     known = [(each.ended, each.end, each.session) for each in reads]
     for append in appends:
         if append.outcome is Outcome.ACKED:

@@ -27,7 +27,7 @@ PAUSE_S: Final = 0.01
 
 
 class Load:
-    """Appends to `stream`, which nobody else writes to, until cancelled."""
+    """The drill's own clients. They append to `stream`, which nobody else writes to."""
 
     def __init__(self, urls: Sequence[str], stream: str, seen: Observations) -> None:
         self.urls = urls
@@ -48,7 +48,7 @@ class Load:
                 group.create_task(self._read(session, url))
 
     async def goes_on(self, appends: int = 50, deadline_s: float = 20) -> None:
-        """Wait until so many appends are acknowledged that begin from now on. Or TimeoutError."""
+        """Wait until so many appends begun from now on are acknowledged. Raises TimeoutError."""
         first = len(self.seen.appends[self.stream])
         async with asyncio.timeout(deadline_s):
             while self._acknowledged_since(first) < appends:
@@ -79,7 +79,7 @@ class Load:
             await asyncio.sleep(PAUSE_S)
 
     async def _probe(self, session: aiohttp.ClientSession, url: str) -> None:
-        """Bounded: an answer is waited for no longer than ANSWER_S."""
+        """Send a node a new append every `PROBE_S`; none waits longer than `ANSWER_S`."""
         async with asyncio.TaskGroup() as group:
             while True:
                 group.create_task(self._probe_once(session, url))

@@ -33,7 +33,7 @@ class Append:
     marks: list[bytes]
     began: float
     session: str | None = None
-    """Whose later reads have to see it, if it is a client that promises so."""
+    """The client whose later reads have to see the append, if it promises so."""
     ended: float = inf
     first_offset: int = -1
     outcome: Outcome = Outcome.UNKNOWN
@@ -50,8 +50,7 @@ class Read(NamedTuple):
     end: int
     """The offset behind the newest record it could see."""
     session: str | None
-    """The one whose view goes forward only: a client, or a node that is read locally. None: the
-    read was linearizable."""
+    """The client or locally read node whose view only goes forward; None if linearizable."""
 
 
 class Violation(NamedTuple):
@@ -79,7 +78,7 @@ class Observations:
     _began: float = field(default_factory=time.monotonic)
 
     def now(self) -> float:
-        """Seconds since the observations began."""
+        """Return the seconds since the observations began."""
         return time.monotonic() - self._began
 
     def append(self, stream: str, append: Append) -> Append:
@@ -88,7 +87,7 @@ class Observations:
         return append
 
     def forget(self, stream: str) -> None:
-        """A client has deleted it: another one may have its name soon."""
+        """Forget a stream that a client deletes: another one may have its name soon."""
         self.appends.pop(stream, None)
         self.reads.pop(stream, None)
 
@@ -101,6 +100,6 @@ class Observations:
         )
 
     def gaps(self, since: float, until: float) -> list[tuple[float, float]]:
-        """All stretches of time in between without an acknowledgement."""
+        """Return all stretches between these times that have no acknowledgement."""
         ended = sorted(each.ended for each in self.acknowledged() if since < each.ended < until)
         return [*pairwise([since, *ended, until])]

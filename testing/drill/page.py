@@ -62,7 +62,7 @@ def done_in_words(report: Report) -> str:
 
 
 def _styles() -> str:
-    """The node page's own, its font with them."""
+    """Return the styles of the nodes' page, with its font inlined."""
     text = "".join(
         (_NODE_PAGE / "styles" / f"{name}.css").read_text() for name in ("base", "parts", "views")
     )

@@ -13,7 +13,7 @@ from typing import Final
 from .drill import Report
 
 OUTAGE_S: Final = 0.25
-"""A longer time without an acknowledgement is pointed out."""
+"""The longest time without an acknowledgement that is not pointed out."""
 STYLE: Final = """
 main { max-width: 1120px; }
 section > h2 { margin-bottom: 8px; }
@@ -43,7 +43,7 @@ _DIGIT: Final = 7
 
 
 def timeline(report: Report) -> str:
-    """Return a figure."""
+    """Return the picture as an HTML figure."""
     nodes = _nodes(report)
     bottom = _ROWS + _ROW * len(nodes)
     parts = (

@@ -22,7 +22,7 @@ from .client import ObservedClient
 from .observations import Append, Observations, mark_of
 
 Workload: TypeAlias = Callable[[Sequence[str], Observations], Awaitable[None]]
-"""Works on the nodes at these URLs until it has done its part, or is cancelled."""
+"""A function that works on the nodes at these URLs until it has done its part, or is cancelled."""
 
 FUNCTION: Final = re.compile(r"[\w.]+:\w+")
 LINE_BYTES_MAX: Final = 1 << 20
@@ -34,7 +34,7 @@ class WorkloadFailed(Exception):
 
 
 def workload_of(text: str) -> Workload:
-    """Return what `module:function`, or else a command, stands for. Raises ValueError."""
+    """Return the workload that `module:function`, or else a command, names. Raises ValueError."""
     if not FUNCTION.fullmatch(text):
         words = shlex.split(text)
         if not words or shutil.which(words[0]) is None:
@@ -99,7 +99,7 @@ def _note(line: bytes, seen: Observations) -> None:
 
 
 async def _end(process: asyncio.subprocess.Process) -> None:
-    """End it with all that it has started."""
+    """End the process and all that it has started."""
     with suppress(ProcessLookupError):
         os.killpg(process.pid, signal.SIGTERM)
     with suppress(TimeoutError):
