@@ -32,7 +32,9 @@ async def producing(url: str, **settings: Any) -> AsyncIterator[BatchingProducer
 
 
 def counts(node: ScriptedNode) -> list[int]:
-    return [len(append["records"]) for append in node.appends]
+    """Records of each batch, in the producer's order: batches in flight may overtake each other."""
+    batches = {each["producer"]["sequence"]: len(each["records"]) for each in node.appends}
+    return [batches[sequence] for sequence in sorted(batches)]
 
 
 async def test_the_future_is_of_the_offsets_of_all(node: ScriptedNode) -> None:
