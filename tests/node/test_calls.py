@@ -9,12 +9,14 @@ import time
 from types import FrameType
 from typing import Any
 
+import pytest
+
 from cute_logger.client.protocol.batches import pack_rows
 from cute_logger.client.protocol.frames import AppendHead, append_frame, packed_head
 from cute_logger.node.frames.append_call import AppendCall
 from cute_logger.node.frames.codec import FrameReader
 from cute_logger.node.requests.queries import ReadQuery
-from cute_logger.node.requests.reads.pages import read_page
+from cute_logger.node.requests.reads import pages
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
 
@@ -90,8 +92,12 @@ async def test_an_append_by_http_takes_few_calls(node) -> None:
     assert min(counts) <= BY_HTTP_MAX, min(counts)
 
 
-async def test_a_read_of_many_small_batches_takes_few_calls(node) -> None:
+async def test_a_read_of_many_small_batches_takes_few_calls(
+    node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Records that were appended one by one are as many batches."""
+    # A read lets others in once a millisecond: the slower the machine, the more calls that makes.
+    monkeypatch.setattr(pages, "perf_counter", lambda: 0.0)
     await node.create("orders")
     for _ in range(RECORDS):
         append = Append("orders", encode_records([Record(b"x" * 100)]), 1, 100)
@@ -100,7 +106,7 @@ async def test_a_read_of_many_small_batches_takes_few_calls(node) -> None:
     counts = []
     for _ in range(10):  # a node does other things meanwhile
         with Calls("cute_logger/") as calls:
-            page = await read_page(node.context, info, query, 0, bytes_max=1 << 20)
+            page = await pages.read_page(node.context, info, query, 0, bytes_max=1 << 20)
         node.context.answers.give_back(page.held_bytes)
         assert len(page.records) == RECORDS
         counts.append(calls.count)

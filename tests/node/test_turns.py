@@ -9,8 +9,13 @@ from cute_logger.node.requests.admission.turns import REQUEST_US, TURN_US, Share
 
 async def test_a_few_requests_wait_for_nothing() -> None:
     turns, share = Turns(), Share()
+    loop_went_on = asyncio.Event()
+    asyncio.get_running_loop().call_soon(loop_went_on.set)
     for _ in range(TURN_US // REQUEST_US):
         await turns.take(share)
+    assert not loop_went_on.is_set()
+    await turns.take(share)  # one more than a turn holds
+    assert loop_went_on.is_set()
 
 
 async def test_messages_come_between_requests() -> None:
