@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 
-from support.command import cute, cute_here
+from support.command import cute_here
 
 
 async def test_a_stream_is_altered_and_trimmed(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", "--config", "max.message.bytes=64KiB", *server)
-    await cute("produce", "s", *server, stdin=b"a\nb\nc\n")
+    await cute_here("produce", "s", *server, stdin=b"a\nb\nc\n")
 
     settings = ("--config", "retention.ms=7d", "--config", "retention.records=1000000")
     altered = await cute_here("stream", "alter", "s", *settings, "--json", *server)

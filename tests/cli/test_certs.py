@@ -9,7 +9,7 @@ from pathlib import Path
 from cute_logger.node.cli.certs.authority import write
 from cute_logger.replication.tls.certificates import Certificates
 from support.certificates import certified, files_of, settings_of
-from support.command import cute
+from support.command import cute, cute_here
 from support.owners import OWNER, as_root, give_away, of_others
 from support.ports import free_ports
 
@@ -34,15 +34,15 @@ async def test_each_node_gets_a_certificate_and_a_key_of_one_ca(tmp_path) -> Non
 
 
 async def test_a_second_run_keeps_what_there_is_unless_told_to_renew(tmp_path) -> None:
-    await cute("certs", "init", str(tmp_path), *NODES)
+    await cute_here("certs", "init", str(tmp_path), *NODES)
     before = contents(tmp_path)
-    added = await cute("certs", "init", str(tmp_path), *NODES, "--node", "n3=10.0.0.3")
+    added = await cute_here("certs", "init", str(tmp_path), *NODES, "--node", "n3=10.0.0.3")
     assert added.code == 0
     assert "n1.pem is there already and stays" in added.stderr
     Certificates(files_of(tmp_path, "n3"), "n3", "10.0.0.3")
     after = contents(tmp_path)
     assert before.items() <= after.items()
-    await cute("certs", "init", str(tmp_path), "--node", "n1=10.0.0.9", "--renew")
+    await cute_here("certs", "init", str(tmp_path), "--node", "n1=10.0.0.9", "--renew")
     Certificates(files_of(tmp_path, "n1"), "n1", "10.0.0.9")
     changed = {name for name, content in contents(tmp_path).items() if content != after[name]}
     assert changed == {"n1.pem", "n1-key.pem"}
@@ -51,12 +51,12 @@ async def test_a_second_run_keeps_what_there_is_unless_told_to_renew(tmp_path) -
 @as_root
 async def test_who_could_read_a_certificate_can_read_the_next_one(tmp_path) -> None:
     folder = give_away(tmp_path)
-    await cute("certs", "init", str(folder), *NODES)
+    await cute_here("certs", "init", str(folder), *NODES)
     assert of_others(folder) == ["ca-key.pem"]
     key = folder / "n1-key.pem"
     key.chmod(0o640)
     os.chown(key, 0, OWNER[1])
-    await cute("certs", "init", str(folder), "--node", "n1=10.0.0.9", "--renew")
+    await cute_here("certs", "init", str(folder), "--node", "n1=10.0.0.9", "--renew")
     assert of_others(folder) == ["ca-key.pem", "n1-key.pem"]
     assert (key.stat().st_gid, stat.S_IMODE(key.stat().st_mode)) == (OWNER[1], 0o640)
 
@@ -79,11 +79,11 @@ def test_no_other_group_can_read_a_key(tmp_path, monkeypatch) -> None:
 
 async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
     for wrong in ("n1", "n1=", "=h", "n1=*.example.org", "ca=h", "ca-key=h", "n/1=h"):
-        done = await cute("certs", "init", str(tmp_path), "--node", wrong)
+        done = await cute_here("certs", "init", str(tmp_path), "--node", wrong)
         assert (done.code, contents(tmp_path)) == (2, {}), wrong
-    await cute("certs", "init", str(tmp_path), *NODES)
+    await cute_here("certs", "init", str(tmp_path), *NODES)
     (tmp_path / "ca-key.pem").unlink()
-    done = await cute("certs", "init", str(tmp_path), "--node", "n3=10.0.0.3")
+    done = await cute_here("certs", "init", str(tmp_path), "--node", "n3=10.0.0.3")
     assert done.code == 1
     assert "ca-key.pem" in done.stderr
 

@@ -6,13 +6,13 @@ import json
 
 from cute_logger.client import AsyncClient, GroupInfo, Record
 from cute_logger.client.calls.groups import GroupCalls
-from support.command import cute, cute_here
+from support.command import cute_here
 
 
 async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", *server)
-    await cute("produce", "s", *server, stdin=b"a\nb\nc\n")
+    await cute_here("produce", "s", *server, stdin=b"a\nb\nc\n")
 
     committed = await cute_here("group", "commit", "g", "s", "2", *server)
     assert committed.stdout == b"g goes on at offset 2 of s, 1 behind\n"

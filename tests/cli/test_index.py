@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 
-from support.command import cute, cute_here
+from support.command import cute_here
 
 
 async def test_records_are_found_by_value_and_key(url: str) -> None:
     server = ("--server", url)
     await cute_here("stream", "create", "s", *server)
     lines = b'k1:{"n": 5}\nk2:{"n": 3}\nk1:{"n": 3}\n'
-    await cute("produce", "s", "--key-sep", ":", *server, stdin=lines)
+    await cute_here("produce", "s", "--key-sep", ":", *server, stdin=lines)
     made = await cute_here("index", "create", "s", "n", "value:/n", "--json", *server)
     assert json.loads(made.stdout)["on"] == "value:/n"
     listed = await cute_here("index", "ls", "s", *server)

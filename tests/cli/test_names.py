@@ -10,6 +10,7 @@ import pytest
 from cute_logger.node.cli.main import cute
 from cute_logger.node.cli.produce_command import text_of
 from support.command import cute as cute_command
+from support.command import cute_here
 from support.scripted_node import Plays, ScriptedNode
 
 
@@ -46,22 +47,22 @@ def test_what_is_no_command_names_the_nearest() -> None:
 
 
 async def test_flags_of_other_tools_are_taken(node: ScriptedNode) -> None:
-    await cute_command("produce", "s", "--server", node.url, stdin=b"a\n")
+    await cute_here("produce", "s", "--server", node.url, stdin=b"a\n")
     read = ("read", "s", "--server", node.url)
-    assert (await cute_command(*read, "-n", "1")).stdout == b"a\n"
-    lacking = await cute_command(*read, "--since", "10m")
+    assert (await cute_here(*read, "-n", "1")).stdout == b"a\n"
+    lacking = await cute_here(*read, "--since", "10m")
     assert (lacking.code, "minus, as in -10m" in lacking.stderr) == (2, True)
 
 
 async def test_a_missing_stream_is_told_with_the_command_that_makes_it(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(404, "unknown_stream", stream="copy")]
-    done = await cute_command("import", "copy", "--server", node.url, stdin=b'{"value": "a"}\n')
+    done = await cute_here("import", "copy", "--server", node.url, stdin=b'{"value": "a"}\n')
     assert (done.code, "cute stream create copy" in done.stderr) == (1, True)
 
 
 async def test_backups_in_a_folder_that_is_missing_are_no_empty_list(tmp_path: Path) -> None:
-    assert (await cute_command("backup", "ls", str(tmp_path))).code == 0
-    missing = await cute_command("backup", "ls", str(tmp_path / "nowhere"))
+    assert (await cute_here("backup", "ls", str(tmp_path))).code == 0
+    missing = await cute_here("backup", "ls", str(tmp_path / "nowhere"))
     assert (missing.code, "there is no folder" in missing.stderr) == (1, True)
 
 

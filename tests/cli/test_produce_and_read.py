@@ -40,7 +40,7 @@ async def test_arbitrary_bytes_come_back_as_they_went_in(url: str) -> None:
 async def test_ranges_keys_and_times_choose_what_is_read(url: str) -> None:
     await cute_here("stream", "create", "s", "--server", url)
     lines = b"".join(b"%s:%d\n" % (b"ab"[i % 2 : i % 2 + 1], i) for i in range(20))
-    await cute("produce", "s", "--key-sep", ":", "--server", url, stdin=lines)
+    await cute_here("produce", "s", "--key-sep", ":", "--server", url, stdin=lines)
 
     async def read(*arguments: str, stream: str = "s") -> list[int]:
         done = await cute_here("read", stream, *arguments, "--server", url)
@@ -73,7 +73,7 @@ async def test_ranges_keys_and_times_choose_what_is_read(url: str) -> None:
     assert tail.stdout is not None
     async with asyncio.timeout(60):
         assert [await tail.stdout.readline() for _ in range(2)] == [b"16\n", b"18\n"]
-        await cute("produce", "s", "--key-sep", ":", "--server", url, stdin=b"a:20\n")
+        await cute_here("produce", "s", "--key-sep", ":", "--server", url, stdin=b"a:20\n")
         assert await tail.stdout.readline() == b"20\n"
         tail.send_signal(signal.SIGINT)
         assert await tail.wait() == 0
@@ -82,7 +82,7 @@ async def test_ranges_keys_and_times_choose_what_is_read(url: str) -> None:
     await cute_here("stream", "create", "s2", "--server", url)
     for number, day in enumerate(days):
         line = json.dumps({"value": str(number), "timestamp": f"{day}T12:00:00Z"}).encode()
-        done = await cute("import", "s2", "--server", url, stdin=line)
+        done = await cute_here("import", "s2", "--server", url, stdin=line)
         assert done.code == 0, done.stderr
     imported = partial(read, stream="s2")
     second, third = "2026-01-02T00:00:00Z", "2026-01-03T00:00:00Z"

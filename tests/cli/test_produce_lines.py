@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from support.command import CUTE, cute
+from support.command import CUTE, cute, cute_here
 from support.scripted_node import Plays, ScriptedNode
 
 
@@ -21,7 +21,7 @@ async def test_every_line_is_a_record(node: ScriptedNode) -> None:
 
 
 async def test_the_key_ends_at_the_first_separator(node: ScriptedNode) -> None:
-    done = await cute(
+    done = await cute_here(
         "produce", "s", "--key-sep", ":", "--server", node.url, stdin=b"k:v:w\nx\n:\n"
     )
     assert done.code == 0
@@ -41,14 +41,14 @@ async def test_the_key_ends_at_the_first_separator(node: ScriptedNode) -> None:
 async def test_a_separator_is_what_people_type_for_it(
     node: ScriptedNode, separator: str, lines: bytes
 ) -> None:
-    await cute("produce", "s", "--key-sep", separator, "--server", node.url, stdin=lines)
+    await cute_here("produce", "s", "--key-sep", separator, "--server", node.url, stdin=lines)
     records = [record for body in node.appends for record in body["records"]]
     assert records == [{"key": b"c7", "value": b"two apples"}, {"key": b"c8", "value": b"a pear"}]
 
 
 async def test_lines_without_the_separator_are_told(node: ScriptedNode) -> None:
     arguments = ("produce", "s", "--key-sep", r"\t", "--server", node.url)
-    done = await cute(*arguments, stdin=b"c7\ttwo apples\n\na pear\na fig\n")
+    done = await cute_here(*arguments, stdin=b"c7\ttwo apples\n\na pear\na fig\n")
     assert node.values == [b"two apples", b"a pear", b"a fig"]
     assert "line 3 has no separator" in done.stderr
     assert "2 lines had no separator" in done.stderr
@@ -66,10 +66,10 @@ async def test_lines_without_the_separator_are_told(node: ScriptedNode) -> None:
 async def test_text_is_taken_as_it_is_saved_and_that_is_told(
     node: ScriptedNode, saved: bytes, form: str
 ) -> None:
-    told = await cute("produce", "s", "--server", node.url, stdin=saved)
+    told = await cute_here("produce", "s", "--server", node.url, stdin=saved)
     assert node.values == [b"two apples", b"a pear"]
     assert form in told.stderr
-    await cute("produce", "s", "--raw", "--server", node.url, stdin=saved)
+    await cute_here("produce", "s", "--raw", "--server", node.url, stdin=saved)
     assert b"\n".join(node.values[2:]) == saved.removesuffix(b"\n")
 
 
@@ -79,11 +79,11 @@ async def test_lines_of_csv_are_told_and_rows_leads_to_its_rows(
     file = tmp_path / "customers"
     file.write_bytes('id;Straße\r\n1;"Am Markt\n2"\r\n2;Weg 3\r\n'.encode("cp1252"))
     command = ("produce", "s", str(file), "--server", node.url)
-    told = await cute(*command)
+    told = await cute_here(*command)
     assert "this looks like CSV" in told.stderr
     assert f"  cute {' '.join(command)} --rows\n" in told.stderr
     assert node.values[1:] == [b'1;"Am Markt', b'2"', b"2;Weg 3"]
-    done = await cute(*command, "--rows")
+    done = await cute_here(*command, "--rows")
     assert "taken for windows-1252" in done.stderr
     assert [json.loads(value) for value in node.values[4:]] == [
         {"id": "1", "Straße": "Am Markt\n2"},
@@ -103,7 +103,7 @@ async def test_what_has_to_be_unpacked_first_is_refused_with_the_command(
 
 async def test_a_file_is_read_as_well(node: ScriptedNode, tmp_path: Path) -> None:
     (tmp_path / "lines").write_bytes(b"a\nb\n")
-    done = await cute("produce", "s", str(tmp_path / "lines"), "--json", "--server", node.url)
+    done = await cute_here("produce", "s", str(tmp_path / "lines"), "--json", "--server", node.url)
     assert json.loads(done.stdout) == {
         "stream": "s",
         "count": 2,
@@ -115,22 +115,22 @@ async def test_a_file_is_read_as_well(node: ScriptedNode, tmp_path: Path) -> Non
 async def test_batches_are_compressed_on_the_way(node: ScriptedNode) -> None:
     lines = b"two apples and a pear\n" * 20
     for options in (("--compression", "zstd"), ("--compression", "lz4", "--if-offset", "20")):
-        done = await cute("produce", "s", *options, "--server", node.url, stdin=lines)
+        done = await cute_here("produce", "s", *options, "--server", node.url, stdin=lines)
         assert done.code == 0, done.stderr
     assert [body["codec"] for body in node.appends] == [1, 2]
     assert node.values == lines.splitlines() * 2
 
 
 async def test_a_batch_has_at_most_that_many_records(node: ScriptedNode) -> None:
-    await cute("produce", "s", "--batch", "2", "--server", node.url, stdin=b"1\n2\n3\n4\n5\n")
+    await cute_here("produce", "s", "--batch", "2", "--server", node.url, stdin=b"1\n2\n3\n4\n5\n")
     assert {len(body["records"]) for body in node.appends} <= {1, 2}
     assert node.values == [b"1", b"2", b"3", b"4", b"5"]
 
 
 async def test_a_condition_makes_one_batch_of_all(node: ScriptedNode) -> None:
     lines = b"".join(b"%d\n" % i for i in range(3000))
-    done = await cute("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
-    again = await cute("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
+    done = await cute_here("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
+    again = await cute_here("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
 
     assert done.stdout == b"count=3000 first_offset=0 last_offset=2999\n"
     assert len(node.appends[0]["records"]) == 3000
@@ -139,7 +139,7 @@ async def test_a_condition_makes_one_batch_of_all(node: ScriptedNode) -> None:
 
 async def test_an_idempotency_key_appends_once(node: ScriptedNode) -> None:
     for _ in range(2):
-        done = await cute(
+        done = await cute_here(
             "produce", "s", "--idempotency-key", "k", "--server", node.url, stdin=b"a\nb\n"
         )
         assert done.stdout == b"count=2 first_offset=0 last_offset=1\n"

@@ -16,7 +16,7 @@ async def test_seeds_are_counted_by_mode() -> None:
 
 async def test_a_trace_is_the_same_every_time() -> None:
     first, second = [
-        await cute("sim", "--mode", "calm", "--seed", "5", "--trace", PYTHONHASHSEED=seed)
+        await cute("sim", "--mode", "calm", "--seed", "1002", "--trace", PYTHONHASHSEED=seed)
         for seed in ("1", "2")
     ]
     assert first.code == 0

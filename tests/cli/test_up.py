@@ -17,8 +17,11 @@ from support.command import cute, start_cute
 from support.up import running_up
 
 
-async def test_it_prints_urls_and_one_ready_line(tmp_path: Path) -> None:
-    async with running_up(tmp_path, nodes=3) as up:
+async def test_it_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
+    async with running_up(tmp_path, nodes=3) as up, aiohttp.ClientSession() as http:
+        for url in up.urls:
+            async with http.get(f"{url}/readyz") as answer:
+                assert answer.status == 200
         assert [line.split() for line in up.lines] == [
             [node["id"], node["http"]] for node in up.ready["nodes"]
         ]
@@ -69,13 +72,6 @@ async def test_a_killed_node_is_told_and_the_others_go_on(tmp_path: Path) -> Non
                 assert (await one.stream("s")).name == "s"
             again.terminate()
             await again.communicate()
-
-
-async def test_ready_means_every_node(tmp_path: Path) -> None:
-    async with running_up(tmp_path, nodes=3) as up, aiohttp.ClientSession() as http:
-        for url in up.urls:
-            async with http.get(f"{url}/readyz") as answer:
-                assert answer.status == 200
 
 
 async def test_a_node_that_is_no_member_is_named(tmp_path: Path) -> None:

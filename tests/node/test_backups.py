@@ -23,7 +23,7 @@ from cute_logger.node.cli.copies.point_in_time import PointInTimeRestore, Restor
 from cute_logger.node.cli.copies.restoring import build, check
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.storage.errors import WrongFormat
-from support.command import cute
+from support.command import cute_here
 from support.data_folders import flip
 from support.owners import as_root, give_away, of_others
 
@@ -324,15 +324,15 @@ async def check_choices(place: Folder, first: Backup, second: Backup, folder: Pa
     """`cute` does not guess which cluster is meant, and takes the beginning of an id."""
     words = ("backup", "restore", place.url, "--data", str(folder), "--id", "n1")
     words += ("--cluster", "n1=127.0.0.1:1", "--json")
-    refused = await cute(*words)
+    refused = await cute_here(*words)
     assert refused.code == 2
     for told in (first.cluster_id, second.cluster_id, "streams orders", "--cluster-id"):
         assert told in refused.stderr
-    unknown = await cute(*words, "--cluster-id", "other")
+    unknown = await cute_here(*words, "--cluster-id", "other")
     assert "there is no backup of cluster other" in unknown.stderr
-    done = await cute(*words, "--cluster-id", second.cluster_id[:9])
+    done = await cute_here(*words, "--cluster-id", second.cluster_id[:9])
     assert json.loads(done.stdout)["backup"]["cluster_id"] == second.cluster_id
-    listed = await cute("backup", "ls", place.url, "--cluster-id", second.cluster_id[:9])
+    listed = await cute_here("backup", "ls", place.url, "--cluster-id", second.cluster_id[:9])
     assert len(listed.stdout.splitlines()) == 2
 
 

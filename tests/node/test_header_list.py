@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.storage.batches.kafka_batch import kafka_parts
-from support.command import cute
+from support.command import cute_here
 from support.kafka_batches import kafka_batch
 
 from .test_kafka_appends import append
@@ -91,11 +91,11 @@ async def test_a_copy_whose_headers_were_changed_has_these(orders) -> None:
 async def test_lines_of_json_have_them(orders) -> None:
     await orders.create("copy")
     url = orders.config.http_url
-    lines = (await cute("export", "orders", "--server", url)).stdout
+    lines = (await cute_here("export", "orders", "--server", url)).stdout
     assert json.loads(lines)["header_list"] == IN_JSON
-    done = await cute("import", "copy", "--server", url, stdin=lines)
+    done = await cute_here("import", "copy", "--server", url, stdin=lines)
     assert done.code == 0, done.stderr
-    assert (await cute("export", "copy", "--server", url)).stdout == lines
+    assert (await cute_here("export", "copy", "--server", url)).stdout == lines
 
 
 async def test_dead_letters_and_kafkas_clients_get_them(orders) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record
 from cute_logger.node.cli.copies.importing import Importing
-from support.command import cute, start_cute
+from support.command import cute, cute_here, start_cute
 
 from .conftest import Node
 
@@ -27,13 +27,15 @@ def contents(records: list[Record]) -> list[Any]:
 
 
 async def exported(node: Node, stream: str) -> bytes:
-    done = await cute("export", stream, "--server", node.config.http_url)
+    done = await cute_here("export", stream, "--server", node.config.http_url)
     assert done.code == 0, done.stderr
     return done.stdout
 
 
 async def imported(node: Node, stream: str, lines: bytes) -> dict[str, Any]:
-    done = await cute("import", stream, "--json", "--server", node.config.http_url, stdin=lines)
+    done = await cute_here(
+        "import", stream, "--json", "--server", node.config.http_url, stdin=lines
+    )
     assert done.code == 0, done.stderr
     told: dict[str, Any] = json.loads(done.stdout)
     return told
@@ -79,7 +81,7 @@ async def test_an_import_that_was_broken_off_is_repeated_without_doubling(node: 
 async def test_a_line_that_is_no_record_is_named(node: Node, line: bytes, reason: str) -> None:
     await node.create("copy")
     lines = b'{"value": "good"}\n' + line + b"\n"
-    done = await cute("import", "copy", "--server", node.config.http_url, stdin=lines)
+    done = await cute_here("import", "copy", "--server", node.config.http_url, stdin=lines)
     assert done.code == 1
     assert "line 2 is no record" in done.stderr
     assert reason in done.stderr

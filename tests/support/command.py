@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import io
+import logging
 import os
 import signal
 import sys
+import tempfile
 from dataclasses import dataclass
-
-import pytest
+from unittest import mock
 
 from cute_logger.node.cli.main import run
 
@@ -24,19 +25,23 @@ class Finished:
     stderr: str
 
 
+def _environment(variables: dict[str, str]) -> dict[str, str]:
+    kept = {name: text for name, text in os.environ.items() if not name.startswith("CUTE_")}
+    return kept | variables
+
+
 async def start_cute(*arguments: str, **variables: str) -> asyncio.subprocess.Process:
     """Start `cute` with pipes for everything and no CUTE_ variables but these."""
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         # A shell has what it starts in the background ignore interrupts, and what that starts.
         signal.signal(signal.SIGINT, signal.default_int_handler)
-    kept = {name: text for name, text in os.environ.items() if not name.startswith("CUTE_")}
     return await asyncio.create_subprocess_exec(
         *CUTE,
         *arguments,
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
-        env=kept | variables,
+        env=_environment(variables),
     )
 
 
@@ -54,17 +59,24 @@ async def cute(*arguments: str, stdin: bytes = b"", **variables: str) -> Finishe
     return Finished(process.returncode, stdout, stderr.decode())
 
 
-async def cute_here(*arguments: str, **variables: str) -> Finished:
-    """Run `cute` in this process, a tenth of the work of a process of its own. Nothing else may
-    print meanwhile; a command that takes signals, as `tail`, cannot run here.
+async def cute_here(*arguments: str, stdin: bytes | None = None, **variables: str) -> Finished:
+    """Run `cute` in this process, a tenth of the work of a process of its own.
+
+    Nothing else may print meanwhile. A command that takes signals, as `tail`, cannot run here, and
+    log messages go to pytest, not to `stderr`. Without `stdin` the command has `sys.stdin`.
     """
     printed, told = io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True), io.StringIO()
-    with (
-        pytest.MonkeyPatch.context() as patch,
-        contextlib.redirect_stdout(printed),
-        contextlib.redirect_stderr(told),
-    ):
-        for name, value in variables.items():
-            patch.setenv(name, value)
+    with contextlib.ExitStack() as stack:
+        # Commands set variables (`--token-file`) and the logger's level: no later test may see it.
+        stack.enter_context(mock.patch.dict(os.environ, _environment(variables), clear=True))
+        logger = logging.getLogger("cute_logger")
+        stack.callback(logger.setLevel, logger.level)
+        stack.enter_context(mock.patch.object(sys, "argv", ["cute", *arguments]))
+        if stdin is not None:
+            file = stack.enter_context(tempfile.TemporaryFile("w+"))
+            os.pwrite(file.fileno(), stdin, 0)
+            stack.enter_context(mock.patch.object(sys, "stdin", file))
+        stack.enter_context(contextlib.redirect_stdout(printed))
+        stack.enter_context(contextlib.redirect_stderr(told))
         code = await asyncio.to_thread(run, list(arguments))
     return Finished(code, printed.buffer.getvalue(), told.getvalue())  # type: ignore[attr-defined]
