@@ -7,15 +7,18 @@ STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
 LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour kafka-clients demo failovers applications
 
-.PHONY: up test lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed peers-installed growth profile hours chaos mutations fuzz clean
+.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed peers-installed growth profile hours chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
 
 # Tests start hundreds of nodes: compiling their modules each time took a third of the work.
 test: export PYTHONDONTWRITEBYTECODE =
-test: $(STAMP)  ## all tests
+test: $(STAMP)  ## every behaviour; of long campaigns (seeds, faults, floods, others' suites) a sample
 	$(BIN)/pytest -n 4 --dist loadfile --no-loadscope-reorder
+
+test-all:  ## the same with every campaign whole; TEST_ALL=1 does that for pytest itself, too
+	TEST_ALL=1 $(MAKE) test
 
 lint: $(STAMP)  ## style, types, which package may import which, how docstrings begin
 	$(BIN)/ruff format --check .

@@ -1,23 +1,52 @@
-"""What holds for all tests."""
+"""Settings for all tests: their order, their extent, and the collector of garbage."""
 
 from __future__ import annotations
+
+import gc
+from collections.abc import Generator
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from support.extent import IS_WHOLE, extent
+
 SLOW = [HealthCheck.too_slow]
-"""How long an example takes says more of the machine than of the code."""
-settings.register_profile("any machine", deadline=None, suppress_health_check=SLOW)
+"""The time of an example says more of the machine than of the code."""
+settings.register_profile(
+    "any machine", deadline=None, suppress_health_check=SLOW, max_examples=extent(40, 100)
+)
 settings.load_profile("any machine")
 
 FIRST = (
     *("sim", "faults", "cluster", "test_packaging.py", "test_site.py", "test_surface.py"),
     *("examples", "page", "deploy", "testing", "cli"),
 )
-"""What takes long. Begun last, one file would keep the other workers waiting."""
+"""Folders and files that take long. Begun last, one would keep the other workers waiting."""
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "beyond_sample: runs only in `make test-all` (TEST_ALL=1)")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep modules and collected tests out of every later collection of garbage.
+
+    The simulator collects after each seed: looking at them took longer than most seeds.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if not IS_WHOLE:
+        beyond = [item for item in items if item.get_closest_marker("beyond_sample")]
+        config.hook.pytest_deselected(items=beyond)
+        items[:] = [item for item in items if not item.get_closest_marker("beyond_sample")]
     order = {folder: place for place, folder in enumerate(FIRST)}
     tests = __file__.removesuffix("conftest.py")
     items.sort(

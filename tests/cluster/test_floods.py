@@ -15,12 +15,24 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from support.certificates import certified
+from support.extent import beyond_sample, sampled
 from support.floods import FLOODS, MIB, RAFT_FLOODS, RAFT_TLS_FLOODS, flooded, prepare
 from support.processes import ProcessCluster
 
 CALM = "--election-timeout-min 5s --election-timeout-max 6s --check-quorum 5s"
 """The floods share the machine's processors with the nodes."""
 GROWTH_MAX = 64 * MIB
+SAMPLE = (
+    "slow headers",  # connections
+    "slow bodies",  # memory for requests
+    "slow readers",  # memory for answers
+    "small appends",  # turns
+    "unpacking",  # bodies that grow
+    "unfinished frames",  # the framed protocol
+)
+"""A flood for each limit that a node has against strangers."""
+RAFT_SAMPLE = ("slow hellos", "handshakes that stop")
+"""One flood in the clear, and one of TLS."""
 
 
 @pytest.fixture(scope="module")
@@ -36,7 +48,7 @@ async def _prepare(cluster: ProcessCluster) -> None:
     await prepare(cluster.url(await cluster.leader()))
 
 
-@pytest.mark.parametrize("kind", FLOODS)
+@pytest.mark.parametrize("kind", sampled(FLOODS, SAMPLE))
 async def test_others_are_served_under_a_flood(cluster: ProcessCluster, kind: str) -> None:
     leader = await cluster.leader()
     before = cluster.rss_bytes(leader)
@@ -86,7 +98,10 @@ async def _make_stream(nodes: Nodes) -> None:
 
 @pytest.mark.parametrize(
     ("nodes", "kind"),
-    [*((False, kind) for kind in RAFT_FLOODS), *((True, kind) for kind in RAFT_TLS_FLOODS)],
+    [
+        (pytest.param if kind in RAFT_SAMPLE else beyond_sample)(kind in RAFT_TLS_FLOODS, kind)
+        for kind in (*RAFT_FLOODS, *RAFT_TLS_FLOODS)
+    ],
     indirect=["nodes"],
 )
 async def test_nodes_find_each_other_under_a_flood(nodes: Nodes, kind: str) -> None:

@@ -6,16 +6,16 @@ import asyncio
 import json
 import os
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
 from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
 from support.processes import ProcessCluster
@@ -30,11 +30,9 @@ SMALL_LOG = (
 class MixedCluster(ProcessCluster):
     """Nodes that run this build, or an earlier one."""
 
-    def __init__(
-        self, folder: Path, settings: tuple[str, ...] = (), *, build: Path = LEVEL_1
-    ) -> None:
+    def __init__(self, folder: Path, earlier: tuple[str, ...], settings: tuple[str, ...]) -> None:
         super().__init__(folder, settings=settings)
-        self._earlier = command_of(build, folder / "build")
+        self._earlier = earlier
 
     def downgrade(self, *names: str) -> None:
         """From their next start on these run the earlier build."""
@@ -52,13 +50,21 @@ class MixedCluster(ProcessCluster):
         await self.leader()
 
 
+@pytest.fixture(scope="module")
+def commands(tmp_path_factory: pytest.TempPathFactory) -> Mapping[Path, tuple[str, ...]]:
+    """Command prefixes by earlier build. Each is unpacked, and so compiled, only once."""
+    return {each: command_of(each, tmp_path_factory.mktemp("build")) for each in (LEVEL_1, LEVEL_5)}
+
+
 @pytest.fixture
-def make(tmp_path: Path) -> Iterator[Callable[..., MixedCluster]]:
+def make(
+    tmp_path: Path, commands: Mapping[Path, tuple[str, ...]]
+) -> Iterator[Callable[..., MixedCluster]]:
     made: list[MixedCluster] = []
 
-    def of(*earlier: str, **options: Any) -> MixedCluster:
+    def of(*earlier: str, build: Path = LEVEL_1, settings: tuple[str, ...] = ()) -> MixedCluster:
         """Three nodes that start; those named run the earlier build."""
-        made.append(MixedCluster(tmp_path, **options))
+        made.append(MixedCluster(tmp_path, commands[build], settings))
         made[-1].downgrade(*earlier)
         made[-1].start()
         return made[-1]
@@ -97,7 +103,8 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
 
 
 @pytest.mark.parametrize(
-    ("build", "level", "version"), [(LEVEL_1, FIRST_LEVEL, "0.1.0"), (LEVEL_5, 5, "0.2.0")]
+    ("build", "level", "version"),
+    [(LEVEL_1, FIRST_LEVEL, "0.1.0"), beyond_sample(LEVEL_5, 5, "0.2.0")],
 )
 async def test_upgraded_node_by_node_and_back_and_again(
     make: Callable[..., MixedCluster], build: Path, level: int, version: str
@@ -168,7 +175,7 @@ async def test_texts_like_numbers_are_texts_to_either_build(
 
 @pytest.mark.parametrize(
     ("build", "leader", "behind"),
-    [(LEVEL_1, "n1", "n3"), (LEVEL_1, "n3", "n1"), (LEVEL_5, "n3", "n1")],
+    [(LEVEL_1, "n1", "n3"), beyond_sample(LEVEL_1, "n3", "n1"), (LEVEL_5, "n3", "n1")],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(
     make: Callable[..., MixedCluster], build: Path, leader: str, behind: str

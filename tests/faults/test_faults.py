@@ -5,15 +5,23 @@ from __future__ import annotations
 import pytest
 
 from support.arena import Arena
-from support.faults import FAULTS, Fault
+from support.extent import sampled
+from support.faults import FAULTS
 from support.tracing import why_not as why_no_tracing
 
 GAP_S_MAX = 60.0
 """Generous, for a machine with other work; `tests/trials/chaos.py` measures."""
+SAMPLE = (
+    *("cut off leader", "lose packets", "power off all"),
+    *("fail leader's fsync", "hang leader's fsync", "stall followers' fsync"),
+    *("fill leader's disk", "jump clocks", "damage log", "damage segment"),
+)
+"""A fault of each family. Nodes are killed and frozen in `tests/cluster/test_crashes.py`."""
 
 
-@pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS.keys())
-async def test_every_acknowledged_record_survives(arena: Arena, fault: Fault) -> None:
+@pytest.mark.parametrize("name", sampled(FAULTS, SAMPLE))
+async def test_every_acknowledged_record_survives(arena: Arena, name: str) -> None:
+    fault = FAULTS[name]
     if fault.needs_tracing and (reason := why_no_tracing()):
         pytest.skip(reason)
     async with arena.loaded() as load:

@@ -1,7 +1,7 @@
 """Every parser of bytes from a socket or a file, on what fuzzing kept and on changes of it.
 
 The long form is `make fuzz` (`run.py`). A failure here shows the smallest input that fails; put it
-into `corpus/<target>/found-…` with the repairing.
+into `corpus/<target>/found-…` with the repair.
 """
 
 from __future__ import annotations
@@ -16,6 +16,8 @@ from typing import TypeAlias
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+
+from support.extent import extent
 
 HERE = Path(__file__).parent
 TARGETS = sorted(path.stem for path in (HERE / "targets").glob("*.py"))
@@ -67,7 +69,7 @@ def test_what_differs_a_little_holds_too(name: str) -> None:
     target, inputs = load(name), corpus(name)
 
     @settings(
-        max_examples=200,
+        max_examples=extent(50, 200),
         derandomize=True,
         database=None,
         suppress_health_check=list(HealthCheck),

@@ -31,6 +31,7 @@ from cute_logger.replication.types import (
     TransactionReceipt,
 )
 from support.applied import lower
+from support.extent import extent
 from support.group_feed import GroupFeed, saved
 
 RECORDS = 10
@@ -360,7 +361,7 @@ def random_step(rng: Random, taken: TakenJobs | None, read_to: int) -> Callable[
 def test_a_checkpoint_has_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever workers do, a node that starts from a checkpoint goes on as the others do."""
     monkeypatch.setattr(jobs, "ROWS_PER_SECTION", 3)
-    for seed in range(300):
+    for seed in range(extent(100, 300)):
         rng = Random(seed)
         feed, leases = JobFeed(), list[TakenJobs]()
         feed.append(*[b"x"] * 40)

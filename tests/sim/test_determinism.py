@@ -7,8 +7,11 @@ import subprocess
 import sys
 from dataclasses import replace
 
+import pytest
+
 from cute_logger.replication.sim.modes import MODES
-from cute_logger.replication.sim.runner import simulate
+from cute_logger.replication.sim.runner import Result, simulate
+from support.extent import beyond_sample
 
 SHORT = replace(MODES["evil"], duration_s=4.0)
 
@@ -20,30 +23,34 @@ print(simulate(replace(MODES["evil"], duration_s=4.0), 5).trace_hash)
 """
 
 
-def test_a_seed_gives_the_same_run_again_and_another_seed_another_run() -> None:
-    first, second = simulate(SHORT, 5), simulate(SHORT, 5)
-    assert first == second
+@pytest.fixture(scope="module")
+def first() -> Result:
+    return simulate(SHORT, 5)
+
+
+def test_a_seed_gives_the_same_run_again_and_another_seed_another_run(first: Result) -> None:
+    assert first == simulate(SHORT, 5)
     assert first.trace_hash != simulate(SHORT, 6).trace_hash
 
 
-def test_another_process_with_another_hash_seed_gives_the_same_run() -> None:
-    here = simulate(SHORT, 5).trace_hash
-    for hash_seed in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        there = subprocess.run(
-            [sys.executable, "-c", PROGRAM],
-            env=environment,
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=600,
-        )
-        assert there.stdout.strip() == here
+@pytest.mark.parametrize("hash_seed", ["1", beyond_sample("2")])
+def test_another_process_with_another_hash_seed_gives_the_same_run(
+    first: Result, hash_seed: str
+) -> None:
+    there = subprocess.run(
+        [sys.executable, "-c", PROGRAM],
+        env={**os.environ, "PYTHONHASHSEED": hash_seed},
+        capture_output=True,
+        text=True,
+        check=True,
+        timeout=600,
+    )
+    assert there.stdout.strip() == first.trace_hash
 
 
 def test_what_was_replaced_is_put_back() -> None:
     from pysyncobj import syncobj
 
     before = syncobj.monotonicTime, syncobj.random
-    simulate(SHORT, 1)
+    simulate(SHORT, 3)
     assert (syncobj.monotonicTime, syncobj.random) == before

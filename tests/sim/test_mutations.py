@@ -1,21 +1,59 @@
 """The simulator notices when a rule that keeps promises is broken.
 
-The bugs are in support/mutations, each with the mode in which the simulator has to see it. What
-chance finds too rarely is in test_rules.py and test_snapshot_rules.py. `make mutations` writes the
-table of all of them.
+The bugs are in support/mutations, each with the mode in which the simulator has to see it. Bugs
+that chance finds too rarely are in test_rules.py and test_snapshot_rules.py. `make mutations` plays
+all of them and prints a table.
 """
 
 from __future__ import annotations
 
 import pytest
 
+from support.extent import sampled
 from support.mutations import every  # noqa: F401
 from support.mutations.registry import MUTATIONS, SEEDS, play
 
-
-@pytest.mark.parametrize(
-    "name", sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
+SAMPLE = (
+    "a repeat is refused for want of room",
+    "nothing is ever taken",
+    "idempotency keys outlive their stream",
+    "log time is the leader's wall clock",
+    "a compacted segment is in its place before it is synced",
+    "a fetched snapshot is committed before it is synced",
+    "a repeat breaks its own condition",
+    "nobody helps with damaged bytes",
+    "who lost data comes back as who promised it",
+    "a fenced lease still commits",
+    "a lease is given while somebody holds it",
+    "a transaction is done up to what is refused",
+    "a transaction's key is not looked at",
+    "conditions in a transaction are ignored",
+    "a search does not look at what the index lacks",
+    "an index covers more than is in it",
+    "indexes are not in the checkpoint",
+    "a silent worker keeps its records for ever",
+    "the leader leaves out a record",
+    "the write-ahead log is not fsynced",
+    "the term is not written down",
+    "producers are not in the checkpoint",
+    "replay begins an entry too early",
+    "ReadIndex does not ask the others",
+    "a node says at once that it has caught up",
+    "the members are not in the snapshot",
+    "a restored cluster gives out numbers again",
+    "the feature level is not in the checkpoint",
 )
+"""A bug of each module, and of each kind of violation that is reported within two seconds."""
+COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
+
+
+@pytest.mark.parametrize("name", sampled(COMMON, SAMPLE))
 def test_the_simulator_notices_that(name: str) -> None:
     mutation = MUTATIONS[name]
     assert play(mutation), f"{SEEDS} seeds of {mutation.mode_name} passed"
+
+
+@pytest.mark.parametrize("name", MUTATIONS)
+def test_the_bug_can_be_put_in(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Bugs replace functions by name: a rename fails here, also for those that are not played."""
+    MUTATIONS[name].break_it(monkeypatch)

@@ -10,9 +10,13 @@ import pytest
 
 from cute_logger.replication.sim.modes import MODES
 from cute_logger.replication.sim.runner import simulate
+from support.extent import extent
 
-SEEDS = dict.fromkeys(MODES, 4) | {"quiet": 2, "evil": 8, "members": 6}
-"""A sample; `cute sim` plays as many as one likes."""
+SEEDS = extent(
+    dict.fromkeys(MODES, 1) | {"evil": 4, "members": 2},
+    dict.fromkeys(MODES, 4) | {"quiet": 2, "evil": 8, "members": 6},
+)
+"""Number of seeds by mode; `cute sim` plays as many as one likes."""
 SHORT = 0.3
 """Long runs notice no more in the same time: ten of them took as long as sixty short ones."""
 

@@ -24,6 +24,7 @@ from cute_logger.storage.indexes.values import (
     parse_literal,
     source_of,
 )
+from support.extent import extent
 
 
 def record(value: bytes | None, key: bytes | None = None, **headers: str) -> StoredRecord:
@@ -44,7 +45,7 @@ found_values = st.one_of(
 )
 
 
-@settings(max_examples=200)
+@settings(max_examples=extent(60, 200))
 @given(st.lists(found_values, max_size=20))
 def test_the_bytes_are_in_the_order_of_the_values(values: list[Value]) -> None:
     for low, high in pairwise(sorted(values)):
@@ -136,7 +137,7 @@ def test_deep_values_are_not_indexed(depth: int) -> None:
     assert find(record(b"\x82\xa1a\x01\xa1b" + b"\x91" * depth + b"\x01")) == found
 
 
-@settings(max_examples=300)
+@settings(max_examples=extent(100, 300))
 @given(st.one_of(st.binary(max_size=40), st.text(max_size=20).map(json.dumps).map(str.encode)))
 def test_no_value_raises(value: bytes) -> None:
     for on in ("value:", "value:/a", "value:/0/0"):

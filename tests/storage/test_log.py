@@ -29,6 +29,7 @@ from cute_logger.storage import (
 from cute_logger.storage.filesystem import OS_FILES, Buffer, File, OsFileSystem
 from cute_logger.storage.log.idle_segments import IdleSegments
 from cute_logger.storage.segments.store import SYNC_BYTES
+from support.extent import extent
 
 SMALL = LogConfig(segment_bytes_max=1000, index_interval_bytes=200)
 ALL = 10**9
@@ -638,5 +639,5 @@ class LogAgainstList(RuleBasedStateMachine):
         assert len(bases) == 1 or self.start < bases[1]
 
 
-LogAgainstList.TestCase.settings = settings(max_examples=40, stateful_step_count=25)
+LogAgainstList.TestCase.settings = settings(max_examples=extent(15, 40), stateful_step_count=25)
 test_a_log_behaves_as_a_list_of_batches = LogAgainstList.TestCase

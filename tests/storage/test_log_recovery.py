@@ -18,10 +18,13 @@ from cute_logger.storage import (
     build_batch,
     encode_records,
 )
+from support.extent import extent
 
 SMALL = LogConfig(segment_bytes_max=1000, index_interval_bytes=200)
 ALL = 10**9
 SIZE = 200
+SECOND_BATCH_BITS = range(SIZE * 8, 2 * SIZE * 8, extent(7, 1))
+"""The sample has a bit of every byte, and every place within a byte."""
 
 
 def batch(offset: int, body_size: int = SIZE - 96) -> Batch:
@@ -96,7 +99,7 @@ def test_a_torn_tail_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture)
 def test_every_flipped_bit_of_the_last_batch_makes_it_a_torn_tail(tmp_path: Path) -> None:
     written(tmp_path, 2)
     whole = store(tmp_path, 0).read_bytes()
-    for bit in range(SIZE * 8, 2 * SIZE * 8):
+    for bit in SECOND_BATCH_BITS:
         garbled = bytearray(whole)
         garbled[bit // 8] ^= 1 << bit % 8
         store(tmp_path, 0).write_bytes(garbled)
@@ -109,7 +112,7 @@ def test_every_flipped_bit_in_front_of_a_good_batch_is_damage_and_nothing_is_cut
 ) -> None:
     written(tmp_path, 3)
     whole = store(tmp_path, 0).read_bytes()
-    for bit in range(SIZE * 8, 2 * SIZE * 8):
+    for bit in SECOND_BATCH_BITS:
         garbled = bytearray(whole)
         garbled[bit // 8] ^= 1 << bit % 8
         store(tmp_path, 0).write_bytes(garbled)

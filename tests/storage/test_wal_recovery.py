@@ -25,6 +25,7 @@ from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.wal.frame import FrameKind, WalFrameEncoder
 from cute_logger.storage.wal.segment import first_header, list_segments, read_header
 from cute_logger.storage.wal.wal import Entry, Flush, Wal
+from support.extent import extent
 
 from . import wals
 from .memory_files import Choose, MemoryFiles, PowerLost, keep_all, keep_nothing
@@ -86,7 +87,11 @@ class TestTornTail:
         earlier = segment(tmp_path / "earlier").read_bytes()
         paddings = [3, 0, 0, 6, 7]
         data = segment(origin).read_bytes()
+        # The sample has every seventh size, and all near a frame's end, where its padding is.
+        near_ends = {end + off for end in ends for off in range(-8, 2)}
         for size in range(begin, len(data) + 1):
+            if size % extent(7, 1) and size not in near_ends:
+                continue
             folder = tmp_path / f"{size}"
             shutil.copytree(origin, folder)
             rests = {"zeros": bytes(512), "garbage": b"\xa5" * 512, "remains": earlier[size:]}
@@ -675,7 +680,7 @@ def test_nothing_durable_is_ever_lost_or_mixed() -> None:
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         WalMachine,
         settings=settings(
-            max_examples=150,
+            max_examples=extent(50, 150),
             stateful_step_count=40,
             suppress_health_check=[HealthCheck.too_slow, HealthCheck.data_too_large],
         ),

@@ -42,6 +42,7 @@ def suite(tmp_path: Path) -> Path:
     return root
 
 
+@pytest.mark.beyond_sample
 def test_their_suite_passes(suite: Path, cute_cluster: CuteCluster) -> None:
     place = cute_cluster.urls[0].replace("http:", "kafka:")
     command = [sys.executable, "-m", "pytest", "test/integration", "-q"]

@@ -1,0 +1,34 @@
+"""The extent of long campaigns: `make test` plays a sample of each, `make test-all` all of it.
+
+The one switch is the variable `TEST_ALL=1`. Every behaviour keeps at least one case in the sample,
+and the sample is the same in every run.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Collection, Iterable
+from typing import Any, Final, TypeVar
+
+import pytest
+
+T = TypeVar("T")
+
+IS_WHOLE: Final = os.environ.get("TEST_ALL") == "1"
+
+
+def extent(sample: T, whole: T) -> T:
+    """Return `sample` in `make test` and `whole` in `make test-all`."""
+    return whole if IS_WHOLE else sample
+
+
+def beyond_sample(*values: Any, name: str | None = None) -> Any:
+    """Return a case for `parametrize` that only `make test-all` runs."""
+    return pytest.param(*values, id=name, marks=pytest.mark.beyond_sample)
+
+
+def sampled(names: Iterable[str], sample: Collection[str]) -> list[Any]:
+    """Return `names` as cases for `parametrize`, of which `make test` runs those in `sample`."""
+    cases = [name if name in sample else beyond_sample(name) for name in names]
+    assert all(name in cases for name in sample), "the sample names a case that does not exist"
+    return cases
