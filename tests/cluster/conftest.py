@@ -15,3 +15,12 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     processes.start()
     yield processes
     processes.stop()
+
+
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """Three nodes for all tests of a file that harm none; each test names its own streams."""
+    processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
+    processes.start()
+    yield processes
+    processes.stop()

@@ -14,17 +14,17 @@ from support.processes import ProcessCluster, Site
 
 
 async def test_a_bundle_has_what_helps_and_neither_records_nor_secrets(
-    cluster: ProcessCluster, tmp_path: Path
+    shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
-    await cluster.leader()
-    async with AsyncClient(cluster.urls) as client:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.urls) as client:
         await client.create_stream("orders")
         await client.produce("orders", "a record", key="a key")
     settings = tmp_path / "node.toml"
     settings.write_text('id = "n1"\npassword = "hidden"\n')
     target = tmp_path / "bundle.tar.gz"
-    logs = [word for name in cluster.http for word in ("--log", str(tmp_path / f"{name}.log"))]
-    servers = ("--server", cluster.url("n1"))
+    logs = [f"--log={shared_cluster.folder / name}.log" for name in shared_cluster.http]
+    servers = ("--server", shared_cluster.url("n1"))
     done = await cute("support-bundle", str(target), *logs, "--config", str(settings), *servers)
     assert done.code == 0, done.stderr
 
@@ -40,13 +40,13 @@ async def test_a_bundle_has_what_helps_and_neither_records_nor_secrets(
 
 
 async def test_a_node_says_beforehand_whether_it_would_start(
-    cluster: ProcessCluster, tmp_path: Path
+    shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
-    await cluster.leader()
-    members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in cluster.raft.items())
+    await shared_cluster.leader()
+    members = ",".join(f"{name}=127.0.0.1:{port}" for name, port in shared_cluster.raft.items())
     used = await cute(
-        *("node", "--check", "--id", "n1", "--data", str(cluster.data_of("n1"))),
-        *("--http", f"127.0.0.1:{cluster.http['n1']}", "--cluster", members),
+        *("node", "--check", "--id", "n1", "--data", str(shared_cluster.data_of("n1"))),
+        *("--http", f"127.0.0.1:{shared_cluster.http['n1']}", "--cluster", members),
     )
     assert used.code == 2
     assert b"another process uses" in used.stdout

@@ -1,4 +1,7 @@
-"""Real nodes, and the page they serve in a real browser."""
+"""Real nodes, and the page they serve in a real browser.
+
+The tests of a file share a browser, and so an event loop: each file has `pytestmark = ONE_LOOP`.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
 from support.browser import chromium, missing
 from support.processes import ProcessCluster
@@ -25,31 +29,46 @@ def cluster(tmp_path: Path) -> Iterator[ProcessCluster]:
     processes.stop()
 
 
-@pytest.fixture
-async def visit() -> AsyncIterator[Callable[..., Awaitable[Any]]]:
-    """Opens an address in a tab. In the end no tab has had an error or broken its own policy."""
-    reason = missing()
-    if reason is not None:
+@pytest.fixture(scope="module")
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """Three nodes for all tests of a file that harm none; each test names its own streams."""
+    processes = ProcessCluster(tmp_path_factory.mktemp("shared"))
+    processes.start()
+    yield processes
+    processes.stop()
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def browser() -> AsyncIterator[Any]:
+    if reason := missing():
         pytest.skip(reason)
+    async with chromium() as running:
+        yield running
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def visit(browser: Any) -> AsyncIterator[Callable[..., Awaitable[Any]]]:
+    """Opens an address in a tab. In the end no tab has had an error or broken its own policy."""
     wrong: list[str] = []
-    async with chromium() as browser:
 
-        async def visit(url: str, **options: Any) -> Any:
-            context = await browser.new_context(**options)
-            tab = await context.new_page()
-            tab.set_default_timeout(60_000)
-            tab.on("pageerror", lambda error: wrong.append(str(error)))
-            tab.on("dialog", lambda dialog: wrong.append(f"a dialog: {dialog.message}"))
-            tab.on(
-                "console",
-                lambda message: (
-                    wrong.append(message.text)
-                    if message.type == "error" and NETWORK not in message.text
-                    else None
-                ),
-            )
-            await tab.goto(url)
-            return tab
+    async def visit(url: str, **options: Any) -> Any:
+        context = await browser.new_context(**options)
+        tab = await context.new_page()
+        tab.set_default_timeout(60_000)
+        tab.on("pageerror", lambda error: wrong.append(str(error)))
+        tab.on("dialog", lambda dialog: wrong.append(f"a dialog: {dialog.message}"))
+        tab.on(
+            "console",
+            lambda message: (
+                wrong.append(message.text)
+                if message.type == "error" and NETWORK not in message.text
+                else None
+            ),
+        )
+        await tab.goto(url)
+        return tab
 
-        yield visit
+    yield visit
+    for context in browser.contexts:
+        await context.close()
     assert not wrong

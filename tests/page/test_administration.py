@@ -7,12 +7,15 @@ import re
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from cute_logger.client import AsyncClient, Record
+from support.browser import ONE_LOOP
 from support.processes import ProcessCluster, http
 
+pytestmark = ONE_LOOP
 
-async def test_the_life_of_a_stream(cluster: ProcessCluster, visit) -> None:
-    await cluster.leader()
-    url = cluster.url("n1")
+
+async def test_the_life_of_a_stream(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    url = shared_cluster.url("n1")
     tab = await visit(f"{url}/#/streams")
     await tab.get_by_role("button", name="Create a stream").click()
     dialog = tab.get_by_role("dialog")
@@ -60,9 +63,9 @@ async def test_the_life_of_a_stream(cluster: ProcessCluster, visit) -> None:
     await tab.get_by_text("No streams yet").wait_for()
 
 
-async def test_a_topic_is_all_its_partitions(cluster: ProcessCluster, visit) -> None:
-    await cluster.leader()
-    url = cluster.url("n1")
+async def test_a_topic_is_all_its_partitions(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    url = shared_cluster.url("n1")
     admin = AIOKafkaAdminClient(bootstrap_servers=url.removeprefix("http://"))
     await admin.start()
     await admin.create_topics([NewTopic("clicks", 3, 1)])

@@ -9,8 +9,12 @@ import time
 
 import pytest
 
+from support.browser import ONE_LOOP
+from support.extent import beyond_sample
 from support.load import Load
 from support.processes import ProcessCluster, http
+
+pytestmark = ONE_LOOP
 
 SHOWN_S = 30.0
 
@@ -19,7 +23,7 @@ SHOWN_S = 30.0
     ("came_from", "fault"),
     [
         ("the leader", signal.SIGKILL),
-        ("a follower", signal.SIGKILL),
+        beyond_sample("a follower", signal.SIGKILL),
         ("the leader", signal.SIGSTOP),
     ],
 )

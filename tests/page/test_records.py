@@ -5,19 +5,22 @@ from __future__ import annotations
 import re
 
 from cute_logger.client import AsyncClient, Record
+from support.browser import ONE_LOOP
 from support.processes import ProcessCluster
+
+pytestmark = ONE_LOOP
 
 MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 
 
-async def test_what_clients_wrote_is_text(cluster: ProcessCluster, visit) -> None:
-    await cluster.leader()
-    async with AsyncClient(cluster.url("n1")) as log:
+async def test_what_clients_wrote_is_text(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("odd")
         await log.produce("odd", [Record(MARKUP, key=MARKUP, headers={MARKUP: MARKUP})])
         await log.produce("odd", '{"a": "' + MARKUP.replace('"', "") + '"}')
         await log.commit_offset("odd", "odd", 1)
-    tab = await visit(f"{cluster.url('n1')}/#/streams/odd/0")
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/odd/0")
     record = tab.locator(".record")
     assert await record.locator("pre").inner_text() == MARKUP
     assert await record.locator("dd", has_text="<img").count() == 2
@@ -26,9 +29,9 @@ async def test_what_clients_wrote_is_text(cluster: ProcessCluster, visit) -> Non
     assert await tab.locator("main img, main script").count() == 0
 
 
-async def test_records_are_found_in_every_way(cluster: ProcessCluster, visit) -> None:
-    await cluster.leader()
-    async with AsyncClient(cluster.url("n2")) as log:
+async def test_records_are_found_in_every_way(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n2")) as log:
         await log.create_stream("orders")
         values = [
             f'{{"number": {n}, "user": "u{n % 3}", "id": 12345678901234567890}}' for n in range(120)
@@ -36,7 +39,7 @@ async def test_records_are_found_in_every_way(cluster: ProcessCluster, visit) ->
         await log.produce("orders", [Record(v, key=f"k{n}") for n, v in enumerate(values)])
         await log.produce("orders", bytes(range(256)), key="binary")
         await log.create_index("orders", "by-user", "value:/user")
-    tab = await visit(f"{cluster.url('n1')}/#/streams/orders")
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/orders")
     offsets = tab.locator(".offset")
 
     await offsets.first.wait_for()
@@ -59,16 +62,16 @@ async def test_records_are_found_in_every_way(cluster: ProcessCluster, visit) ->
 
     await tab.locator("summary").first.click()
     await tab.get_by_text("12345678901234567890").last.wait_for()
-    await tab.goto(f"{cluster.url('n1')}/#/streams/orders/120")
+    await tab.goto(f"{shared_cluster.url('n1')}/#/streams/orders/120")
     await tab.get_by_text("!\"#$%&'()*+,-./").wait_for()
 
 
-async def test_a_stream_is_followed_as_it_grows(cluster: ProcessCluster, visit) -> None:
-    await cluster.leader()
-    async with AsyncClient(cluster.url("n1")) as log:
+async def test_a_stream_is_followed_as_it_grows(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("events")
         await log.produce("events", "before")
-        tab = await visit(f"{cluster.url('n1')}/#/streams/events")
+        tab = await visit(f"{shared_cluster.url('n1')}/#/streams/events")
         await tab.get_by_role("button", name="Follow live").click()
         await tab.get_by_text("before").wait_for()
         for word in ("one", "two"):
@@ -78,10 +81,10 @@ async def test_a_stream_is_followed_as_it_grows(cluster: ProcessCluster, visit) 
 
 
 async def test_a_tab_that_nobody_sees_asks_for_next_to_nothing(
-    cluster: ProcessCluster, visit
+    shared_cluster: ProcessCluster, visit
 ) -> None:
-    await cluster.leader()
-    tab = await visit(cluster.url("n1"))
+    await shared_cluster.leader()
+    tab = await visit(shared_cluster.url("n1"))
     await tab.get_by_text("All three nodes are healthy; one may fail.").wait_for()
     await tab.evaluate(
         "Object.defineProperty(document, 'hidden', { value: true });"

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+from support.browser import ONE_LOOP
+
+pytestmark = ONE_LOOP
+
 
 async def test_a_request_is_found_read_and_sent(cluster, visit) -> None:
     url = cluster.url(await cluster.leader())

@@ -7,14 +7,17 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
-import pytest
+import pytest_asyncio
 
+from support.browser import ONE_LOOP
 from support.processes import ProcessCluster, http
+
+pytestmark = ONE_LOOP
 
 ROOT = "a-root-token-of-this-test"
 
 
-@pytest.fixture
+@pytest_asyncio.fixture(loop_scope="module")
 async def cluster(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
     """Nodes that have a root token, and listen."""
     secret = tmp_path / "root"

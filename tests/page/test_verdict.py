@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from pathlib import Path
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
+from support.browser import ONE_LOOP
 from support.processes import ProcessCluster
+
+pytestmark = ONE_LOOP
 
 SAY = """async (state) => {
   const { verdict } = await import("/page/verdict.js");
@@ -27,11 +30,18 @@ MERGED = """async (members) => {
 }"""
 
 
-@pytest.fixture
-async def say(tmp_path: Path, visit) -> AsyncIterator[Any]:
+@pytest.fixture(scope="module")
+def alone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ProcessCluster]:
+    """A node that serves the page."""
+    node = ProcessCluster(tmp_path_factory.mktemp("alone"), 1)
+    node.start()
+    yield node
+    node.stop()
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def say(alone: ProcessCluster, visit) -> Any:
     """Asks for the verdict on a cluster of `count` nodes; `changes` are of n3."""
-    alone = ProcessCluster(tmp_path, 1)
-    alone.start()
     await alone.leader()
     tab = await visit(alone.url("n1"))
 
@@ -43,8 +53,7 @@ async def say(tmp_path: Path, visit) -> AsyncIterator[Any]:
         return await tab.evaluate(SAY, {"cluster": state})
 
     say.tab = tab
-    yield say
-    alone.stop()
+    return say
 
 
 async def test_a_verdict_says_what_may_fail_and_what_is_wrong(say) -> None:

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 from typing import Any
 
 import pytest
+import pytest_asyncio
 
+from support.browser import ONE_LOOP
 from support.every_kind import GROUPS, fill
 from support.processes import ProcessCluster
+
+pytestmark = ONE_LOOP
 
 ROOT = "a-root-token-of-this-test"
 LINKS = "[...document.querySelectorAll('a[href^=\"#/\"]')].map((each) => each.hash)"
@@ -22,8 +25,8 @@ ONE = re.compile(
 OPEN = "document.querySelectorAll('details').forEach((each) => { each.open = true; })"
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[tuple[str, str]]:
     """The address of the only node, which has all of it, and a token that may read `jobs*`."""
     folder = tmp_path_factory.mktemp("views")
     secret = folder / "root"
@@ -31,13 +34,9 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
     secret.chmod(0o600)
     alone = ProcessCluster(folder, 1, settings=("--root-token-file", str(secret)))
     alone.variables = {"CUTE_TOKEN": ROOT}
-
-    async def begin() -> str:
-        await alone.leader()
-        return await fill(alone.url("n1"), ROOT)
-
     alone.start()
-    yield alone.url("n1"), asyncio.run(begin())
+    await alone.leader()
+    yield alone.url("n1"), await fill(alone.url("n1"), ROOT)
     alone.stop()
 
 

@@ -7,6 +7,11 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
+import pytest
+
+ONE_LOOP = pytest.mark.asyncio(loop_scope="module")
+"""The mark of a file whose tests share a browser, which lives on one event loop."""
+
 
 def missing() -> str | None:
     """Say what there is to install; None if nothing is missing."""
