@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 
 from cute_logger.client import AsyncClient
 from support.command import cute, start_cute
+from support.extent import extent
 from support.history import History, served_by
 from support.processes import ProcessCluster
 
@@ -47,7 +48,7 @@ async def served_alike(cluster: ProcessCluster) -> list[bytes | None]:
 async def test_killing_the_leader_under_load(cluster: ProcessCluster) -> None:
     await cluster.leader()
     async with load_on(cluster) as history:
-        for _ in range(3):
+        for _ in range(extent(2, 3)):
             leader = await cluster.leader()
             cluster.kill(leader)
             await history.wait_acknowledged(len(history.acknowledged) + 100)

@@ -27,10 +27,8 @@ SAMPLE = (
     "slow bodies",  # memory for requests
     "slow readers",  # memory for answers
     "small appends",  # turns
-    "unpacking",  # bodies that grow
-    "unfinished frames",  # the framed protocol
 )
-"""A flood for each limit that a node has against strangers."""
+"""A flood for each thing that strangers may use up."""
 RAFT_SAMPLE = ("slow hellos", "handshakes that stop")
 """One flood in the clear, and one of TLS."""
 

@@ -7,16 +7,17 @@ import signal
 
 from cute_logger.client import AsyncClient
 from support.command import cute
+from support.extent import extent
 from support.history import load_on
 from support.processes import ProcessCluster
 from support.runbooks import Runbook
 
 
 async def test_a_rolling_restart_fails_no_append(cluster: ProcessCluster) -> None:
-    await cluster.leader()
+    leader = await cluster.leader()
     servers = ("--server", ",".join(cluster.urls))
     async with load_on(cluster) as history, AsyncClient(cluster.urls) as client:
-        for name in cluster.http:
+        for name in extent([leader, others(cluster, leader)[0]], [*cluster.http]):
             book = Runbook("upgrade", cluster, {"n1": name})
             await book.do()
             cluster.signal(signal.SIGTERM, name)

@@ -11,26 +11,28 @@ import pytest
 
 from cute_logger.replication.sim.modes import MODES
 from cute_logger.replication.sim.runner import Result, simulate
-from support.extent import beyond_sample
+from support.extent import beyond_sample, extent
 
 SHORT = replace(MODES["evil"], duration_s=4.0)
+SEED = extent(6, 5)
+"""Both restart nodes more than ten times; 5 takes three times as long."""
 
-PROGRAM = """
+PROGRAM = f"""
 from dataclasses import replace
 from cute_logger.replication.sim.modes import MODES
 from cute_logger.replication.sim.runner import simulate
-print(simulate(replace(MODES["evil"], duration_s=4.0), 5).trace_hash)
+print(simulate(replace(MODES["evil"], duration_s=4.0), {SEED}).trace_hash)
 """
 
 
 @pytest.fixture(scope="module")
 def first() -> Result:
-    return simulate(SHORT, 5)
+    return simulate(SHORT, SEED)
 
 
 def test_a_seed_gives_the_same_run_again_and_another_seed_another_run(first: Result) -> None:
-    assert first == simulate(SHORT, 5)
-    assert first.trace_hash != simulate(SHORT, 6).trace_hash
+    assert first == simulate(SHORT, SEED)
+    assert first.trace_hash != simulate(SHORT, 4).trace_hash
 
 
 @pytest.mark.parametrize("hash_seed", ["1", beyond_sample("2")])

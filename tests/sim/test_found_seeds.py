@@ -8,6 +8,7 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.replication.sim.runner import simulate
+from support.extent import beyond_sample
 
 REPLACED = (
     "A segment that compaction had replaced, and the checkpoint still named, rotted: a follower"
@@ -54,8 +55,12 @@ FOUND = {
         " next one took it for durable: test_stream_files.py."
     ),
 }
+SAMPLE = {("rot", 6000144), ("short", 8000374)}
+"""Seeds whose bug has no other test."""
 
 
-@pytest.mark.parametrize(("mode", "seed"), FOUND, ids=[f"{mode}-{seed}" for mode, seed in FOUND])
+@pytest.mark.parametrize(
+    ("mode", "seed"), [each if each in SAMPLE else beyond_sample(*each) for each in FOUND]
+)
 def test_the_bug_stays_away(mode: str, seed: int) -> None:
     assert not simulate(mode, seed).violations, FOUND[mode, seed]

@@ -22,9 +22,9 @@ def extent(sample: T, whole: T) -> T:
     return whole if IS_WHOLE else sample
 
 
-def beyond_sample(*values: Any, name: str | None = None) -> Any:
+def beyond_sample(*values: Any) -> Any:
     """Return a case for `parametrize` that only `make test-all` runs."""
-    return pytest.param(*values, id=name, marks=pytest.mark.beyond_sample)
+    return pytest.param(*values, marks=pytest.mark.beyond_sample)
 
 
 def sampled(names: Iterable[str], sample: Collection[str]) -> list[Any]:
