@@ -277,6 +277,17 @@ async def test_a_record_that_is_refused_as_a_dead_letter_is_told_of(jobs, config
     await jobs.refused(*resend, "stream_replaced", json={"offset": 0})
 
 
+async def test_a_refused_dead_letter_behind_an_empty_record_is_told_of(jobs) -> None:
+    await jobs.create("strict", **{"max.message.bytes": 300})
+    await jobs.append("jobs", "", "x" * 400)
+    limits = {"attempts": 1, "dead_letters": "strict"}
+    taken = await work(jobs, take=9, **limits)
+    async with asyncio.timeout(30):
+        await work(jobs, failed=leased(taken, 5, 6), done=leased(taken, *range(5)), **limits)
+    letters = (await jobs.read("strict"))["records"]
+    assert [letter["headers"]["cute-offset"] for letter in letters] == ["5", "6"]
+
+
 async def test_workers_go_on_while_the_disk_is_short(jobs, monkeypatch: pytest.MonkeyPatch) -> None:
     node = jobs
     left_bytes = node.config.disk_reserve // 2

@@ -190,7 +190,7 @@ class WorkerCall:
 
         If the stream of dead letters refuses a record, it gets a notice instead.
         """
-        stream, stuck, bytes_max = self._work.stream, list[int](), BYTES_MAX
+        stream, stuck, is_singly = self._work.stream, list[int](), False
         refused: str | None = None
         """The refusal because of which the next record becomes a notice."""
         calls = self._replica.jobs
@@ -199,7 +199,7 @@ class WorkerCall:
             for offset in calls.attempts(self._work.group, stream, jobs)
             if offset not in stuck
         ]:
-            records, count = await calls.records(stream, left, bytes_max)
+            records, count = await calls.records(stream, left[:1] if is_singly else left, BYTES_MAX)
             done = DoneJobs(self._work.group, stream, jobs.lease, left[:count])
             if refused is None:
                 letters = [self._letter(record, to.attempts, error) for record in records]
@@ -222,7 +222,7 @@ class WorkerCall:
                     stuck += left[:1]
                     logger.warning("a dead letter is refused", extra=extra)
                 refused = why if count == 1 and refused is None else None
-                bytes_max = 1  # one by one: the others may be taken
+                is_singly = True  # the others may be taken
             else:
                 refused = None
         return stuck
