@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import asdict
 from random import Random
@@ -22,6 +22,7 @@ from cute_logger.replication.state.commands import (
     WorkJobs,
 )
 from cute_logger.replication.state.groups import describe
+from cute_logger.replication.state.jobs import queue as job_queue
 from cute_logger.replication.types import (
     DoneJobs,
     JobCounts,
@@ -391,3 +392,27 @@ def test_what_is_out_of_date_does_not_pile_up(feed: JobFeed) -> None:
     queue = feed.machine.groups.jobs.find("g", "s")
     assert queue is not None
     assert queue._later_count + len(queue._free) <= jobs.ROWS_PER_SECTION + 3 * RECORDS
+
+
+def test_a_long_line_of_one_key_is_trimmed_from_its_head() -> None:
+    """Taking the head off a list moves all the rest: seconds for 200,000 jobs, inside of apply."""
+    feed = JobFeed()
+    feed.append(*[b"x"] * 200)
+    feed.offer(*[7] * 200)
+    queue = feed.machine.groups.jobs.find("g", "s")
+    assert isinstance(queue._lines[7], deque)
+    feed(TrimStream("s", 150, feed.now))
+    assert feed.take(5).jobs == [(150, 1)]
+
+
+def test_a_long_backlog_is_not_counted_for_every_question(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(job_queue, "COUNTED_AT_ONCE", 5)
+    monkeypatch.setattr(job_queue, "COUNTED_PER_MS", 1)
+    feed = JobFeed()
+    feed.offer(*[0] * RECORDS)
+    queue = feed.machine.groups.jobs.find("g", "s")
+    now = feed.machine.groups.now(feed.now)
+    assert (queue.counts(now).free, queue.lag(RECORDS, now)) == (RECORDS, RECORDS)
+    feed.take(2)
+    assert (queue.counts(now).free, queue.lag(RECORDS + 1, now)) == (RECORDS, RECORDS + 1)
+    assert queue.counts(now + RECORDS).free == RECORDS - 2

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterable
 from heapq import heapify, heappop, heappush
 from itertools import islice, takewhile
+from typing import NamedTuple
 
 import msgspec
 
@@ -15,6 +17,12 @@ from ..commands import OfferJobs, Timestamp, WorkJobs
 
 STALE_MAX = 1_000
 """Stale offsets that the heaps may hold, beyond as many as there are open jobs."""
+LIST_MAX = 100
+"""Most jobs of one key in a list: a deque takes 600 bytes, but loses its head at once."""
+COUNTED_AT_ONCE = 20_000
+"""Free and blocked jobs up to which every question counts them anew, in some 20 ms."""
+COUNTED_PER_MS = 20
+"""Above that, a count is used again for 1 ms for so many jobs: a fiftieth of the time is spent."""
 NO_DOUBT = 0
 UNCOUNTED = 1
 """The doubt after a worker fell silent without having begun the job: no attempt yet."""
@@ -42,6 +50,15 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
     doubt: Number = NO_DOUBT
 
 
+class _Counted(NamedTuple):
+    counts: JobCounts
+    waiting: int
+    """Open jobs that are due and that no worker has."""
+    read_to: int
+    until: int
+    """Log time up to which these figures are used again."""
+
+
 class JobQueue:
     """A group's open records of one stream."""
 
@@ -57,12 +74,13 @@ class JobQueue:
         """Heap of times, each with the offsets that may be handed out from then on."""
         self._later_count = 0
         """Number of offsets in `_later`."""
-        self._lines: dict[int, list[int]] = {}
+        self._lines: dict[int, list[int] | deque[int]] = {}
         """Open offsets by key digest; all but the first of a key are blocked."""
         self._long_lines: set[int] = set()
         """Key digests that have blocked jobs."""
         self._leased_count = 0
         """Number of open jobs that a worker has, or had when it fell silent."""
+        self._counted: _Counted | None = None
         self._told_at: int | None = None
         """The result of `free_at` at the last call of `has_news`."""
 
@@ -120,6 +138,8 @@ class JobQueue:
         line.append(offset)
         if len(line) == 2:
             self._long_lines.add(job.key)
+        elif len(line) == LIST_MAX and isinstance(line, list):
+            self._lines[job.key] = deque(line)
         return len(line) == 1
 
     def _put_off(self, free_at: int, offsets: list[int]) -> None:
@@ -258,19 +278,33 @@ class JobQueue:
     # ---- queries
 
     def _blocked(self) -> set[int]:
-        return {offset for key in self._long_lines for offset in self._lines[key][1:]}
+        return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 
     def lag(self, next_offset: int, now: int) -> int:
         """Count due records that no worker has; none is due behind a delayed one of its key."""
-        count = max(0, next_offset - self.read_to) + self.counts(now).free
+        counted = self._count(now)
+        return max(0, next_offset - counted.read_to) + counted.waiting
+
+    def counts(self, now: int) -> JobCounts:
+        """Count the jobs by state. The figures of a long backlog may be some seconds old."""
+        return self._count(now).counts
+
+    def _count(self, now: int) -> _Counted:
+        if self._counted is not None and now < self._counted.until:
+            return self._counted
+        counts = self._count_states(now)
+        waiting = counts.free
         for key in self._long_lines:
             first, *others = (self.open[offset] for offset in self._lines[key])
             if first.lease or first.free_at <= now:
-                count += sum(job.free_at <= now for job in others)
-        return count
+                waiting += sum(job.free_at <= now for job in others)
+        work = counts.free + counts.blocked
+        until = now + work // COUNTED_PER_MS if work > COUNTED_AT_ONCE else 0
+        self._counted = _Counted(counts, waiting, self.read_to, until)
+        return self._counted
 
-    def counts(self, now: int) -> JobCounts:
-        """Count the jobs by state, in time that grows only with the free and blocked ones."""
+    def _count_states(self, now: int) -> JobCounts:
+        """Count in time that grows only with the free and blocked jobs."""
         due = {*self._free}
         heads = [0]
         while heads:
