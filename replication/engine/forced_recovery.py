@@ -154,7 +154,8 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     machine.cluster_id = done.new_cluster_id
     # Clients go on with numbers that the old cluster gave them: nobody else may get the same.
     machine.producers.next_id += GIVEN_SINCE
-    machine.groups.skip_leases(GIVEN_SINCE)
+    # Every request of a worker takes a lease, but no cluster gives one each µs since 1970.
+    machine.groups.skip_leases(GIVEN_SINCE, 1000 * done.timestamp)
     machine.apply(index, term, memoryview(encode_commands(_event(machine, done))))
 
 

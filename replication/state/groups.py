@@ -208,9 +208,9 @@ class GroupTable:
         self._next_lease += 1
         return self._next_lease - 1
 
-    def skip_leases(self, count: int) -> None:
-        """Never give the next `count` leases to anybody."""
-        self._next_lease += count
+    def skip_leases(self, count: int, least: int) -> None:
+        """Never give the next `count` leases to anybody, nor any below `least`."""
+        self._next_lease = max(self._next_lease + count, least)
 
     def _lost(self, lease: Lease | None) -> LeaseLost:
         if lease is None:

@@ -103,6 +103,16 @@ async def test_what_the_old_cluster_gave_since_is_not_given_again(
     assert not numbers_given(cluster, 1000) & since
 
 
+async def test_leases_go_on_above_all_that_a_busy_cluster_can_have_given(
+    make_cluster: MakeCluster,
+) -> None:
+    """Leases are fencing tokens, and every request of a worker takes one."""
+    cluster = await crashed(make_cluster, b"a")
+    force_n1(cluster)
+    (lease,) = (number for kind, number in numbers_given(cluster, 1) if kind == "lease")
+    assert 10_000 * 365 * 86_400 < lease < 2**53
+
+
 async def test_who_is_left_out_is_a_former_member(make_cluster: MakeCluster) -> None:
     """Its key is no node's any more."""
     cluster = await crashed(make_cluster, b"a", b"b")
