@@ -156,7 +156,7 @@ def _on_signals(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
 
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) is not signal.SIG_IGN:
+        if number != signal.SIGHUP or signal.getsignal(number) is not signal.SIG_IGN:  # by nohup
             loop.add_signal_handler(number, stop)
 
 

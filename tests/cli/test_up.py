@@ -13,6 +13,7 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.node.cli import local_cluster
+from support import command
 from support.command import cute, start_cute
 from support.up import running_up
 
@@ -50,6 +51,16 @@ async def test_a_signal_stops_all_nodes_and_the_data_is_there_again(tmp_path: Pa
         assert (await log.produce("s", b"c")).first_offset == 2
         assert await again.stop(signal.SIGHUP) == 0  # the terminal was closed
         assert [node["id"] for node in again.ready["nodes"] if is_running(node["pid"])] == []
+
+
+async def test_a_script_interrupts_what_it_began_in_the_background(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A shell without a terminal has such a command ignore SIGINT."""
+    ignoring = ["sh", "-c", 'trap "" INT; exec "$@"', "sh", *command.CUTE]
+    monkeypatch.setattr(command, "CUTE", ignoring)
+    async with running_up(tmp_path, nodes=1) as up:
+        assert await up.stop(signal.SIGINT) == 0
 
 
 async def test_a_killed_node_is_told_and_the_others_go_on(tmp_path: Path) -> None:
