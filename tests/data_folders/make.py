@@ -218,7 +218,7 @@ def _tear_log(path: Path) -> None:
     file = OS_FILES.open(str(path))
     try:
         size = file.size()
-        encoder = WalFrameEncoder(read_seed(file), position=size, vouched=size)
+        encoder = WalFrameEncoder(read_seed(file), position=size, known_durable=size)
         encoder.add(FrameKind.ENTRY, 10**6, 10**3, bytes(400))
         data = b"".join(encoder.buffers())
         file.write_at(size, [data[: len(data) // 2]])

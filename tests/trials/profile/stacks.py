@@ -15,38 +15,29 @@ from dataclasses import dataclass
 LAYERS = (
     ("load", r"cute/node/cli/bench/"),
     ("HTTP (aiohttp)", r"/aiohttp/"),
-    ("client: encode and decode records", r"cute/client/(record|wire|answers|batch_format)\.py"),
-    ("client: batches and futures", r"cute/client/(producer|bulk|batch|window|threads)\.py"),
-    ("client: fast door", r"cute/client/(doors?|frames|follow)\.py"),
+    ("client: encode and decode records", r"cute/client/(record|answers/|protocol/(wire|batches))"),
+    ("client: batches and futures", r"cute/client/(producer/|loop_thread)"),
+    ("client: frames", r"cute/client/(protocol/frames|transport/framed|tail/)"),
     ("client: calls", r"cute/client/"),
-    ("fast door", r"cute/node/door/"),
-    ("answer", r"cute/node/http/(answers|pages|headers)\.py"),
-    ("check and pack", r"cute/node/http/"),
-    ("propose", r"cute/replication/(batcher|capacity)\.py"),
-    ("WAL: frames and buffer", r"cute/storage/(wal|wal_frame|entry_cache|term_runs)\.py"),
-    ("WAL: segments and recovery", r"cute/storage/wal_"),
-    ("peers: messages", r"cute/replication/messages\.py"),
-    ("peers: sockets", r"cute/replication/(peers|links|exchange|introductions)\.py"),
-    (
-        "apply",
-        r"cute/replication/(machine|stream|dedupe|transactions|groups?|recent|unwritten)\.py",
-    ),
-    (
-        "segments",
-        r"cute/(replication/(stream_files|segments)|storage/(segment|store|log|index))\.py",
-    ),
-    ("handing work to threads", r"cute/replication/(jobs|runtime)\.py"),
-    ("Raft: turns", r"cute/replication/(engine|journal|gate|measures|persistence)\.py"),
-    ("Raft: protocol", r"cute/replication/(raft|following|progress|elections|upstream)\.py"),
+    ("frames", r"cute/node/frames/"),
+    ("answer", r"cute/node/(http/answers|requests/reads/)"),
+    ("check and pack", r"cute/node/(http|requests)/"),
+    ("propose", r"cute/replication/(engine/batcher|calls/writes|disk/capacity)"),
+    ("WAL: frames and buffer", r"cute/storage/wal/(wal|frame|entry_cache|term_runs)\.py"),
+    ("WAL: segments and recovery", r"cute/storage/wal/"),
+    ("peers: messages", r"cute/replication/raft/messages"),
+    ("peers: sockets", r"cute/replication/peers/"),
+    ("apply", r"cute/replication/state/"),
+    ("segments", r"cute/(replication/disk|storage/(segments|log))/"),
+    ("handing work to threads", r"cute/replication/runtime/"),
+    ("Raft: turns", r"cute/replication/(engine/|raft/(journal|gate)|measures)"),
+    ("Raft: protocol", r"cute/replication/raft/"),
     ("Raft: protocol", r"/pysyncobj/"),
     ("replication, the rest", r"cute/replication/"),
 )
 LOOP = "event loop itself"
 SYSTEM = "system calls of the loop: sockets, polling"
-_SHARED = (
-    r"cute/(storage/(batch|record|codec|filesystem)|replication/commands"
-    r"|node/cli/bench/worker)\.py"
-)
+_SHARED = r"cute/(storage/(batches/|filesystem)|replication/state/commands|node/cli/bench/worker)"
 """What several layers use counts for the one that uses it."""
 _FRAME = re.compile(r"^(?P<name>.*) \((?P<path>.*):\d+\)$")
 

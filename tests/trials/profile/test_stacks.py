@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from pathlib import Path
 
 from trials.profile import stacks
 
@@ -16,13 +18,23 @@ def test_the_innermost_frame_of_a_layer_decides() -> None:
     assert stacks.place_of([CHECK, HTTP], ROOTS).layer == "HTTP (aiohttp)"
 
 
+def test_every_layer_of_ours_has_a_module() -> None:
+    root = Path(__file__).parents[3]
+    packages = ("client", "node", "replication", "storage")
+    paths = [
+        f"cute/{each.relative_to(root)}" for at in packages for each in (root / at).rglob("*.py")
+    ]
+    patterns = [pattern for _, pattern in stacks.LAYERS if pattern.startswith("cute/")]
+    assert not [each for each in patterns if not any(re.search(each, path) for path in paths)]
+
+
 def test_the_standard_library_counts_for_who_called_it() -> None:
     stack = [CHECK, "loads (/usr/lib/python3.11/json/__init__.py:9)", "encode"]
     assert stacks.place_of(stack, ROOTS).layer == "check and pack"
 
 
 def test_what_several_layers_use_counts_for_the_one_that_uses_it() -> None:
-    stack = [CHECK, "encode_records (/x/cute_logger/storage/record.py:2)"]
+    stack = [CHECK, "encode_records (/x/cute_logger/storage/batches/record.py:2)"]
     assert stacks.place_of(stack, ROOTS).layer == "check and pack"
 
 
