@@ -140,4 +140,10 @@ LIMITS: Final[Mapping[str, Limit]] = {
         "append to them by several producers",
         most_before=1_000,
     ),
+    "producer_streams_in_all": Limit(
+        200_000,  # about 100 MB
+        "streams of all producers of the last ten minutes",
+        "One that has appended nothing for ten minutes has to register again.",
+        "let each producer append to fewer streams or partitions",
+    ),
 }

@@ -84,6 +84,11 @@ def _producer_streams(machine: StateMachine) -> Use:
     return Use(count, {"producer": str(producer_id)})
 
 
+def _producer_streams_in_all(machine: StateMachine) -> Use | None:
+    used = _lately(machine.producers.pair_count, machine.producers.oldest_at, machine)
+    return Use(used) if machine.feature_level >= 6 else None
+
+
 def _transactions(machine: StateMachine) -> Use:
     return Use(_lately(machine.transactions.weight, machine.transactions.oldest_at, machine))
 
@@ -100,5 +105,6 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "transactions": _transactions,
     "producers": _producers,
     "producer_streams": _producer_streams,
+    "producer_streams_in_all": _producer_streams_in_all,
 }
 """Each limit's use, by the names of `LIMITS`; None if it does not hold at this feature level."""

@@ -31,10 +31,6 @@ from ..limits import LIMITS, refusal
 from .dedupe import Appended
 
 PRODUCERS_MAX: Final = LIMITS["producers"].most
-PAIRS_MAX: Final = 200_000
-"""Pairs of producer and stream, at most: about 100 MB. Beyond it the idlest producer is forgotten,
-from feature level 6 on.
-"""
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
 """Time without an append after which a producer is forgotten."""
 WINDOW_BATCHES: Final = 8
@@ -98,7 +94,7 @@ class ProducerTable:
         self.next_id = 1
         self._producers: OrderedDict[int, Producer] = OrderedDict()
         self._ids_by_name: dict[str, int] = {}
-        self._pair_count = 0
+        self.pair_count = 0
         """Number of pairs of producer and stream."""
 
     def __len__(self) -> int:
@@ -138,11 +134,11 @@ class ProducerTable:
                 producer.epoch += 1
                 producer.is_renewed = held is not None
                 producer.transaction = TransactionState.NONE
-                self._pair_count -= len(producer.streams)
+                self.pair_count -= len(producer.streams)
                 producer.streams.clear()
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
-            self._pair_count -= len(self._producers.pop(known).streams)
+            self.pair_count -= len(self._producers.pop(known).streams)
         producer_id = self.next_id
         self._add(producer_id, Producer(0, name, log_time))
         return producer_id, 0
@@ -162,12 +158,12 @@ class ProducerTable:
             if not is_full and oldest.last_seen >= horizon:
                 break
             del self._producers[oldest_id]
-            self._pair_count -= len(oldest.streams)
+            self.pair_count -= len(oldest.streams)
             if oldest.name is not None:
                 del self._ids_by_name[oldest.name]
 
     def _has_too_many_pairs(self) -> bool:
-        return self.feature_level >= 6 and self._pair_count > PAIRS_MAX
+        return self.feature_level >= 6 and self.pair_count > LIMITS["producer_streams_in_all"].most
 
     def _touch(self, producer_id: int, producer: Producer, log_time: int) -> None:
         producer.last_seen = log_time
@@ -247,7 +243,7 @@ class ProducerTable:
         producer.streams[stream_id] = (*sent, (sequence, appended))[-WINDOW_BATCHES:]
         self._touch(producer_id, producer, log_time)
         if not sent:
-            self._pair_count += 1
+            self.pair_count += 1
             if self._has_too_many_pairs():
                 self._evict(log_time)
 
@@ -290,7 +286,7 @@ class ProducerTable:
 
     def forget_stream(self, stream_id: int) -> None:
         for producer in self._producers.values():
-            self._pair_count -= producer.streams.pop(stream_id, None) is not None
+            self.pair_count -= producer.streams.pop(stream_id, None) is not None
 
     def dump(self) -> Copy:
         """Copy all producers quickly, for `producer_rows`."""
@@ -316,7 +312,7 @@ class ProducerTable:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
             producer.streams = dict(row.streams)
-            self._pair_count += len(producer.streams)
+            self.pair_count += len(producer.streams)
             self._producers[row.id] = producer
             if row.name is not None:
                 self._ids_by_name[row.name] = row.id

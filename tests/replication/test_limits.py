@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from cute_logger.replication.calls.limits import uses
 from cute_logger.replication.errors import LimitReached, ProducerExpired
-from cute_logger.replication.state import groups, producers
+from cute_logger.replication.state import groups
 from cute_logger.replication.state.commands import RaiseLevel
 from cute_logger.replication.state.positions import LowestOffset, Position
 from cute_logger.storage.batches.codec import CODEC_KAFKA
@@ -80,11 +80,12 @@ def test_a_producer_with_too_many_streams_is_told_what_helps_it(
 def test_with_too_many_streams_in_all_the_idlest_producer_is_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(producers, "PAIRS_MAX", 3)
+    lower(monkeypatch, "producer_streams_in_all", 3)
     feed = GroupFeed()
     for producer_id in (1, 2):
         for stream in "st":
             feed.append(b"a", stream=stream, producer=(producer_id, 0, 0))
+    assert used(feed)["producer_streams_in_all"] == (2, {})
     copy = feed.copy()
     for each in (feed, copy):
         assert isinstance(each.append(b"b", producer=(1, 0, 1)), ProducerExpired)
