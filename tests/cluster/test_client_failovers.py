@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from cute_logger.testing import CuteCluster
+from support.extent import extent
 from trials.drills.drilled import drilled
 from trials.drills.failovers import numbers
 
@@ -15,6 +16,7 @@ from trials.drills.failovers import numbers
 async def test_nothing_is_lost_or_doubled_and_order_is_kept(
     cute_cluster: CuteCluster, client: str
 ) -> None:
-    report, found = await drilled(cute_cluster, partial(numbers, client), 3 * ["kill-leader"])
+    kills = extent(1, 3) * ["kill-leader"]
+    report, found = await drilled(cute_cluster, partial(numbers, client), kills)
     assert (report.verdict, report.violations) == ("PASS", [])
     assert found["records"] > 0
