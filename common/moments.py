@@ -25,6 +25,7 @@ SECONDS_END: Final = 10**10
 NOT_BEFORE: Final = "cute-not-before"
 """The header with the time before which no worker gets a record; `due_ms` parses it."""
 _YEAR_10000_MS: Final = 253_402_300_800_000
+_YEAR_MS: Final = 365 * 86_400_000
 
 _ISO: Final = "2026-01-31T12:00:00Z"
 _ZONED: Final = f"write {_ISO}, or +01:00 for Z"
@@ -139,6 +140,19 @@ def looks_like_seconds(ms: int) -> bool:
     return 10**9 <= ms < SECONDS_END
 
 
+def is_recent(ms: int) -> bool:
+    """Tell whether `ms` is a time from 20 years ago to one year ahead.
+
+    The range is narrow, so that 10**12, 2**40 and 2**62, which programs use for "no end", are out.
+    """
+    return -20 * _YEAR_MS < ms - to_ms(datetime.now(UTC)) < _YEAR_MS
+
+
+def is_time_not_offset(end: int, start: int | None) -> bool:
+    """Tell whether the offset `end` can only be a time in ms: a recent one, far from `start`."""
+    return end > 10**12 and (start or 0) < end // 2 and is_recent(end)
+
+
 def is_doubtful(ms: int) -> bool:
     """Tell whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
     return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
@@ -155,6 +169,9 @@ def _dated(text: str, short: str, local: Local) -> datetime:
             return _in_own_zone(text, moment, is_day=on_day is not None and on_day[2] is None)
     except OverflowError as error:
         raise ValueError(f"{shown(text)} is outside of the years 1 to 9999") from error
+    if on_day is not None:
+        zoned = f"{short}Z" if on_day[2] else f"{short} 00:00Z"
+        raise ValueError(f"{shown(text)} has no time zone: write {zoned}, or +01:00 for Z")
     raise ValueError(f"{shown(text)} has no time zone: {_ZONED}")
 
 

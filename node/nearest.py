@@ -6,6 +6,15 @@ import itertools
 from collections.abc import Iterable
 from functools import lru_cache
 
+_MEANT = {
+    **dict.fromkeys(("reverse", "reversed", "desc", "descending", "sort", "direction"), "order"),
+    **dict.fromkeys(("from", "start"), "offset"),
+    **dict.fromkeys(("to", "end", "stop"), "until"),
+    **dict.fromkeys(("count", "max", "size"), "limit"),
+    "since": "timestamp",
+}
+"""Our names by those of other APIs, which their letters do not lead to."""
+
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
     """Return the known name most like `name`, however unlike; None if nothing is known."""
@@ -15,6 +24,8 @@ def nearest(name: str, known: Iterable[str]) -> str | None:
 @lru_cache(maxsize=1024)
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
     """Search for `nearest`; cached, since a client that is wrong once repeats its mistake."""
+    if (meant := _MEANT.get(name.lower())) in known:
+        return meant
     parts = _parts(name)
     return max(known, key=lambda each: _likeness(parts, _parts(each)), default=None)
 
@@ -43,7 +54,8 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> str:
     hint = nearest(name, known)
     if hint is None:
         return f"unknown {kind} {_short(name)}: none is known here"
-    return f"unknown {kind} {_short(name)}: the nearest known one is '{hint}'"
+    example = ", as in order=desc" if hint == "order" and name.lower() in _MEANT else ""
+    return f"unknown {kind} {_short(name)}: the nearest known one is '{hint}'{example}"
 
 
 def _short(name: str) -> str:

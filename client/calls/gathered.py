@@ -1,4 +1,4 @@
-"""The records of one `read`, collected from as many pages as it takes. Pure, no I/O."""
+"""The records of one `read`, collected from as many pages as it takes, and page filters. No I/O."""
 
 from __future__ import annotations
 
@@ -57,3 +57,22 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
         return page.next_offset <= max(asked.until or 0, page.log_start_offset)
     end = page.high_watermark if asked.until is None else min(asked.until, page.high_watermark)
     return page.next_offset >= end
+
+
+def page_of_key(page: Page, options: ReadOptions) -> Page:
+    """Filter a page by key, for an older node that cannot take this key in a request."""
+    found = [record for record in page.records if record.key == options.key_bytes]
+    if len(found) <= options.limit:
+        return replace(page, records=found)
+    last = found[options.limit - 1].offset or 0
+    next_offset = last + 1 if options.order == "asc" else last
+    return replace(page, records=found[: options.limit], next_offset=next_offset)
+
+
+def page_within(page: Page, start: int, stop: int) -> Page:
+    """Return `page` without the records outside [start, stop)."""
+    ends = [record.offset or 0 for record in (*page.records[:1], *page.records[-1:])]
+    if all(start <= offset < stop for offset in ends):
+        return page
+    kept = [record for record in page.records if start <= (record.offset or 0) < stop]
+    return replace(page, records=kept)

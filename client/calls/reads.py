@@ -27,8 +27,8 @@ from ..record import Record
 from ..signatures import takes_as
 from ..transport.call import Call
 from .base import Calls, each_record
-from .gathered import Gathered
-from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions
+from .gathered import Gathered, page_of_key, page_within
+from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, tell_of_seconds
 
 _log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ class ReadCalls(Calls):
         limit: int = 500,
         max_bytes: int | None = None,
         timestamp: int | str | datetime | None = None,
-        until: int | None = None,
+        until: int | str | datetime | None = None,
         key: bytes | str | None = None,
         wait_ms: int = 0,
         consistency: str = "local",
@@ -67,8 +67,9 @@ class ReadCalls(Calls):
         end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
         datetime with a time zone, or a text such as "-10m" or "2026-01-31T12:00Z". `until` is
         exclusive. `order` "desc" returns the newest first: the records of [until, offset), or those
-        from `timestamp` on. `max_bytes` limits what the node scans, 1 MiB by default. `wait_ms`
-        waits for a first record.
+        from `timestamp` on. A datetime or text as `until` is the upper end in both orders: the
+        range ends before the first record at or after that time. `max_bytes` limits what the node
+        scans, 1 MiB by default. `wait_ms` waits for a first record.
 
         `consistency` is "local", "bounded" (with `max_lag_ms`) or "linearizable". `after` is a Raft
         index that the node must have applied, by default this client's `session_token`.
@@ -78,12 +79,14 @@ class ReadCalls(Calls):
         Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, Unavailable; SessionLost if the
         log never reached `after`.
         """
+        until, until_ms = end_of("until", until, offset)
         options = ReadOptions(
             offset=offset,
             limit=limit,
             max_bytes=max_bytes,
             timestamp=timestamp,
             until=until,
+            until_ms=until_ms,
             key=key,
             wait_ms=wait_ms,
             consistency=consistency,
@@ -112,7 +115,8 @@ class ReadCalls(Calls):
         `read_page`. Raises Unavailable if `timeout` is too short for that many records.
         """
         is_limited = "limit" in options
-        asked = ReadOptions(offset=offset, **options)
+        until, until_ms = end_of("until", options.pop("until", None), offset)
+        asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
         gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
         if not (is_limited or gathered.is_whole):
             _tell_of_more(stream, len(gathered.records))
@@ -156,7 +160,7 @@ class ReadCalls(Calls):
         self,
         stream: str,
         start: int | None = None,
-        stop: int | None = None,
+        stop: int | str | datetime | None = None,
         *,
         page_records: int = PAGE_RECORDS,
         page_bytes: int = PAGE_BYTES,
@@ -168,15 +172,16 @@ class ReadCalls(Calls):
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of `[start, stop)`, of about `page_records` each.
 
-        `stop` defaults to the high watermark at the time of the first page. With `order` "desc" the
-        newest records come first. The other options are as in `read_page`. Raises UnknownStream if
-        the stream is deleted meanwhile, also if another one takes its name.
+        `stop` is an offset, or a time as a datetime or text; it defaults to the high watermark at
+        the time of the first page. With `order` "desc" the newest records come first. The other
+        options are as in `read_page`. Raises UnknownStream if the stream is deleted meanwhile, also
+        if another one takes its name.
         """
         if start is not None:
             checked_offset("start", start)
-        if stop is not None:
-            checked_count("stop", stop)
+        stop, until_ms = end_of("stop", stop, start)
         options = ReadOptions(
+            until_ms=until_ms,
             limit=page_records,
             max_bytes=page_bytes,
             timestamp=timestamp,
@@ -250,7 +255,9 @@ class ReadCalls(Calls):
     async def _by_offsets(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> ReadOptions:
-        """Return `options`, with the `timestamp` of a descending read turned into offsets."""
+        """Return `options`, with offsets for the times that a node does not take as such."""
+        if options.until_ms is not None:
+            options = options.ending_at(*await self._end(stream, options, timeout))
         if options.timestamp is None or options.order == "asc":
             return options
         first, page = await self._beginning(stream, options, None, timeout)
@@ -261,6 +268,13 @@ class ReadCalls(Calls):
             until=max(options.until or 0, first),
             stream_id=page.stream_id,
         )
+
+    async def _end(
+        self, stream: str, options: ReadOptions, timeout: float | None
+    ) -> tuple[int, Page]:
+        """Return the offset that `until_ms` stands for, and the page that showed it."""
+        end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
+        return await self._beginning(stream, end, None, timeout)
 
     async def _beginning(
         self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
@@ -298,8 +312,9 @@ class ReadCalls(Calls):
             if refusal.code != wire.TOO_OLD:
                 raise
             whole = replace(options, key=None, limit=PAGE_RECORDS)
-            return _of_key(await self._page(stream, whole, timeout, is_exact=True), options)
+            return page_of_key(await self._page(stream, whole, timeout, is_exact=True), options)
         self._caller.session.see(page.index)
+        tell_of_seconds(options.until, page.high_watermark)
         return page
 
     async def _pages_up(
@@ -311,13 +326,16 @@ class ReadCalls(Calls):
         timeout: float | None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of [start, stop), the oldest first."""
+        if options.until_ms is not None:
+            stop, page = await self._end(stream, options, timeout)
+            options = replace(options, until_ms=None, stream_id=page.stream_id)
         offset = start
         while stop is None or offset is None or offset < stop:
             wanted = replace(options, offset=offset, until=stop)
             page = await self._page(stream, wanted, timeout, is_exact=False)
             stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
             # Leave out what was committed after `stop` was fixed.
-            yield _cut(page, 0, stop)
+            yield page_within(page, 0, stop)
             if page.next_offset >= stop or (not page.records and page.next_offset == offset):
                 return
             offset = page.next_offset
@@ -332,6 +350,9 @@ class ReadCalls(Calls):
         timeout: float | None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of [start, stop), the newest first."""
+        if options.until_ms is not None:
+            stop, page = await self._end(stream, options, timeout)
+            options = replace(options, until_ms=None, stream_id=page.stream_id)
         if options.timestamp is not None or (start or 0) < 0:
             start, page = await self._beginning(stream, options, start, timeout)
             stop = page.high_watermark if stop is None else stop
@@ -350,20 +371,10 @@ class ReadCalls(Calls):
                 if offset == stop:
                     raise
                 return  # the rest of the range was trimmed meanwhile
-            yield _cut(page, low, page.high_watermark)
+            yield page_within(page, low, page.high_watermark)
             if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == offset:
                 return
             offset, options = page.next_offset, replace(options, stream_id=page.stream_id)
-
-
-def _of_key(page: Page, options: ReadOptions) -> Page:
-    """Filter a page by key, for an older node that cannot take this key in a request."""
-    found = [record for record in page.records if record.key == options.key_bytes]
-    if len(found) <= options.limit:
-        return replace(page, records=found)
-    last = found[options.limit - 1].offset or 0
-    next_offset = last + 1 if options.order == "asc" else last
-    return replace(page, records=found[: options.limit], next_offset=next_offset)
 
 
 def _tell_of_more(stream: str, count: int) -> None:
@@ -375,12 +386,3 @@ def _tell_of_more(stream: str, count: int) -> None:
             stream,
             count,
         )
-
-
-def _cut(page: Page, start: int, stop: int) -> Page:
-    """Return `page` without the records outside [start, stop)."""
-    ends = [record.offset or 0 for record in (*page.records[:1], *page.records[-1:])]
-    if all(start <= offset < stop for offset in ends):
-        return page
-    kept = [record for record in page.records if start <= (record.offset or 0) < stop]
-    return replace(page, records=kept)

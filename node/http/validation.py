@@ -16,6 +16,7 @@ from msgspec import inspect
 
 from ..nearest import nearest, unknown
 from ..requests.problems import Problem, invalid
+from ..requests.queries import OFFSET_HINTS
 
 _MESSAGE = re.compile(r"(?P<text>.*?)(?: - at (?P<path>`\$[^`]*`))?", re.DOTALL)
 _STEP = re.compile(r"\.([^.\[\]`]+)|\[([0-9]+)\]|(\[\.\.\.\])")
@@ -69,6 +70,8 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
         detail = f"wanted one of {', '.join(_choices(wanted, steps))}"
     elif "datetime" in text:
         detail = "Expected int (ms), or a time with its zone such as 2026-01-31T12:00:00Z"
+    elif what == "parameter" and isinstance(value, str) and _name(steps) in OFFSET_HINTS:
+        detail = OFFSET_HINTS[_name(steps)]
     elif what == "field":
         detail = _in_words(detail, wanted, steps, value)
     if value is not NOTHING:

@@ -10,9 +10,19 @@ from typing import Annotated, Final, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from ...common.moments import is_time_not_offset
+from .problems import invalid
+
 INTEGER_MAX: Final = 2**63 - 1
 
 TIMEOUT_MS_DEFAULT: Final = 10_000
+
+OFFSET_HINTS: Final = {
+    "offset": "an offset is wanted; timestamp= takes a time",
+    "until": "an offset is wanted, not a time. A read with timestamp=TIME&limit=1 gives the offset"
+    " of a time: that of its record, or high_watermark if it has none",
+}
+"""Refusals of a time, by the parameter that takes only offsets."""
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 
@@ -81,9 +91,13 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     key: str | UnsetType = UNSET
     """Return only records with this key."""
     until: Count | UnsetType = UNSET
-    """End before this offset; with `order=desc` at it."""
+    """End before this offset; with `order=desc` at it. A time is refused, also one in ms."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records; `desc` returns the newest first."""
+
+    def __post_init__(self) -> None:
+        if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
+            raise invalid("until", f"{OFFSET_HINTS['until']}; came {self.until}")
 
     @property
     def key_bytes(self) -> bytes | None:

@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from typing import Any
 
 import pytest
@@ -50,6 +51,10 @@ def test_redirect_is_known_to_every_request() -> None:
         ("order=up", "order", "wanted one of asc, desc; came 'up'"),
         ("redirect=yes", "redirect", "came 'yes'"),
         ("limit=1&limit=1", "limit", "there twice"),
+        ("reverse=true", "reverse", "'order', as in order=desc"),
+        ("since=-10m", "since", "'timestamp'"),
+        ("until=today", "until", "timestamp=TIME&limit=1"),
+        ("offset=2026-01-31T12:00Z", "offset", "timestamp= takes a time"),
         ("Limit=1", "Limit", "'limit'"),
     ],
 )
@@ -65,3 +70,13 @@ def test_an_unknown_parameter_names_the_nearest() -> None:
     with pytest.raises(Problem) as refused:
         parse("consistancy=local")
     assert refused.value.facts["nearest"] == "consistency"
+
+
+def test_a_time_in_ms_is_no_offset_to_end_at() -> None:
+    now = time.time_ns() // 1_000_000
+    with pytest.raises(Problem) as refused:
+        parse(f"timestamp=-1h&until={now}")
+    assert "an offset is wanted, not a time" in refused.value.detail
+    for no_end in (2**31, 10**12, 2**40, 2**53, 2**62):
+        assert parse(f"until={no_end}").until == no_end
+    assert parse(f"offset={now - 5}&until={now}").until == now

@@ -1,0 +1,92 @@
+"""A read ends at a time, and a time in the place of an offset is not passed over in silence."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from datetime import UTC, datetime
+
+import pytest
+
+from cute_logger.client import AsyncClient, Record
+from cute_logger.client.calls import read_options
+
+from .conftest import Node
+
+FIRST_S = int(time.time()) - 3600
+"""The time of offset 0; each further record is a minute later."""
+
+
+def at(minute: int) -> datetime:
+    return datetime.fromtimestamp(FIRST_S + 60 * minute, UTC)
+
+
+def offsets(records: list[Record]) -> list[int | None]:
+    return [record.offset for record in records]
+
+
+@pytest.fixture
+async def log(node: Node) -> AsyncIterator[AsyncClient]:
+    read_options._told.clear()
+    async with AsyncClient([node.config.http_url]) as client:
+        await client.create_stream("s")
+        await client.produce("s", [Record(b"", b"k", timestamp=at(each)) for each in range(5)])
+        yield client
+
+
+async def test_a_time_is_the_upper_end_in_both_orders(log: AsyncClient) -> None:
+    for since, until, wanted in [
+        (at(1), at(3), [1, 2]),
+        (None, at(2).isoformat(), [0, 1]),
+        (at(3), "now", [3, 4]),
+        (None, "end", [0, 1, 2, 3, 4]),
+        (None, "-2h", []),
+        (at(3), at(1), []),
+    ]:
+        for order, step in ("asc", 1), ("desc", -1):
+            options = {"timestamp": since, "order": order, "key": "k"}
+            read = await log.read("s", until=until, **options)
+            page = await log.read_page("s", until=until, **options)
+            each = [record async for record in log.read_iter("s", stop=until, **options)]
+            assert offsets(read) == offsets(page.records) == offsets(each) == wanted[::step]
+
+
+async def test_a_read_waits_for_records_before_a_time_ahead(log: AsyncClient) -> None:
+    waiting = asyncio.create_task(log.read("s", 5, until=at(600), wait_ms=30_000))
+    await asyncio.sleep(0.2)
+    await log.produce("s", "new")
+    assert offsets(await waiting) == [5]
+
+
+async def test_an_int_that_can_only_be_a_time_gets_a_word(
+    log: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    for no_end in (10**9, 2**31 - 1, 10**12, 2**62):
+        assert len(await log.read("s", until=no_end)) == 5
+    assert not caplog.records
+    for _ in range(2):
+        assert offsets(await log.read("s", until=(FIRST_S + 120) * 1000)) == [0, 1]
+        assert len(await log.read("s", until=FIRST_S)) == 5
+    ms, seconds = caplog.messages
+    assert "is taken for a time in ms" in ms
+    assert "looks like seconds" in seconds
+
+
+async def test_an_end_that_is_not_understood_is_named(log: AsyncClient) -> None:
+    for until, reason in ("3", "an offset is an int"), (1.5, "a time as"), ("soon", "is no time"):
+        with pytest.raises((TypeError, ValueError), match=f"until: .*{reason}"):
+            await log.read("s", until=until)
+    with pytest.raises(ValueError, match="exclude each other"):
+        await log.read("s", 3, until="now", order="desc")
+
+
+async def test_http_names_the_way(log: AsyncClient, node: Node) -> None:
+    for query, way in [
+        (f"until={FIRST_S * 1000}", "timestamp=TIME&limit=1"),
+        ("timestamp=yesterday", "write yesterday 00:00Z"),
+        ("timestamp=09:00", "write 09:00Z"),
+    ]:
+        refused = await node.call("GET", f"/v1/streams/s/records?{query}", status=400)
+        assert way in refused["detail"]
+    await node.call("GET", "/v1/streams/s/records?timestamp=yesterday+00:00Z", status=200)
