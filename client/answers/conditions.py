@@ -19,7 +19,8 @@ class NoMatch:
     """A condition of an append: searching the secondary index `index` for `eq` finds no record
     after offset `after`; with -1, none at all.
 
-    As in a search, a str matches text and an int matches a number.
+    As in a search, a str matches text and an int matches a number. On a `value:` index a str that
+    is a JSON string, such as '"ann"', loses its quotes: pass `json.dumps(text)` for users' input.
     """
 
     index: str

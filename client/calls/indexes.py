@@ -129,6 +129,9 @@ class IndexCalls(TermCalls):
         first; otherwise by value. A page may be short, even empty, and still have a cursor. A bloom
         index takes only `eq`.
 
+        On a `value:` index a str that is a JSON string, such as '"ann"', loses its quotes:
+        `json.dumps(text)` is exact there for any text.
+
         Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
         still being built and the order asked for would need a scan of too many records.
         """

@@ -30,7 +30,7 @@ from .read_command import (
 @click.option("--ge", help="Records with this value or a larger one, by value.")
 @click.option("--lt", help="Records with a smaller value, by value.")
 @click.option("--prefix", help="Records with a text that begins like this, by value.")
-@click.option("is_text", "--text", is_flag=True, help="Terms are texts, also 4711, true and null.")
+@click.option("is_text", "--text", is_flag=True, help="Terms are literal, also 4711 and quotes.")
 @click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @consistency_option
@@ -56,13 +56,14 @@ async def search(
     """Print the records of STREAM that INDEX finds.
 
     On a value: index a term is a number, true, false or null if it says so in JSON; '"5"' is the
-    text 5, as 5 is with --text.
+    text 5, as 5 is with --text. With --text, quotes are part of the text.
     """
     if eq is ge is lt is prefix is None:
         raise click.UsageError("--eq is wanted, or --ge, --lt or --prefix")
     render = FORMATS["json" if as_json else form]
-    term = str if is_text else TypedTerm
     async with reaching(IndexCalls, server) as client:
+        is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
+        term = _quoted if is_quoted else TypedTerm
         pages = client.search_pages(
             stream,
             index,
@@ -85,6 +86,15 @@ async def search(
                 terms = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these have" if count else "no record has"
                 print(f"{have} {terms} in {on}", file=sys.stderr)
+
+
+def _quoted(text: str) -> TypedTerm:
+    """Return the term that a `value:` index reads as exactly `text`, on nodes of every build."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        return TypedTerm(text)  # bytes that are no UTF-8 never pass for JSON
+    return TypedTerm(json.dumps(text, ensure_ascii=False))
 
 
 def _described(asked: dict[str, str | None], prefix: str | None, is_json: bool) -> str:

@@ -37,6 +37,21 @@ async def test_records_are_found_by_value_and_key(url: str) -> None:
     assert (await cute_here("search", "s", "n", "--eq", "3", *server)).code == 1
 
 
+async def test_a_text_is_literal(url: str) -> None:
+    server = ("--server", url)
+    names = ["ann", '"ann"', ' "ann"', "1e999", "ü\\"]
+    lines = [f"{name}:{json.dumps({'n': name})}".encode() for name in names]
+    await cute_here("stream", "create", "s", *server)
+    await cute_here("produce", "s", "--key-sep", ":", *server, stdin=b"\n".join(lines))
+    for index, on in ("n", "value:/n"), ("k", "key"):
+        await cute_here("index", "create", "s", index, on, *server)
+        search = ("search", "s", index, "--text", *server)
+        for name in names:
+            assert json.loads((await cute_here(*search, "--eq", name)).stdout) == {"n": name}
+        for terms in ("--ge", '"ann"', "--lt", "1"), ("--prefix", '"ann"'):
+            assert json.loads((await cute_here(*search, *terms)).stdout) == {"n": '"ann"'}
+
+
 async def test_what_is_missing_or_wrong_is_wrong_usage() -> None:
     for arguments in (
         ("search", "s", "n"),

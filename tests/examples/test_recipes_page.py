@@ -224,3 +224,15 @@ def test_an_audit_trail_can_be_searched(log: Client, page: Programs) -> None:
     assert json.loads(printed[1]) == {"does": "refund", "order": 17, "cents": 1250}
     with pytest.raises(Forbidden):
         log.delete_stream("audit")
+
+
+def test_a_user_name_is_given_once(log: Client, page: Programs) -> None:
+    (program,) = RECIPES["Unique user names"]
+    assert page.run(program) == 'ann True False\n"ann" True False\n4711 True False\n'
+    odd = ['"q"', ' "q" ', "q", "null", "1e999", "[1]", "", "\\", "ü😀", "\0", "x" * 600, "x" * 601]
+    printed = page.run(program.replace("""["ann", '"ann"', "4711"]""", ascii(odd)))
+    assert printed == "".join(f"{name} True False\n" for name in odd)
+    (curl,) = re.findall(r"^    (curl \S+/users/.*?)\n\n", PAGE.read_text(), re.M | re.S)
+    command = ["sh", "-c", curl.replace("localhost:8101", page.url)]
+    first, second = (json.loads(subprocess.check_output(command)) for _ in range(2))
+    assert (first["count"], second["status"]) == (1, 412)
