@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from dataclasses import asdict
@@ -9,9 +10,10 @@ from dataclasses import asdict
 import click
 
 from ...client.calls.tokens import TokenCalls
+from ...client.errors import CuteError
 from ...common.moments import moment_text
 from ...common.units import parse_size, parse_span_ms
-from .connect import json_option, on_loop, reaching, server_option
+from .connect import FIRST_CONTACT_S, client_of, json_option, on_loop, reaching, server_option
 from .output import print_json, print_result, print_table
 
 
@@ -87,6 +89,24 @@ async def create(
         print_json({"name": name, "token": secret})
     else:
         print(secret)
+    if await _is_open(server):
+        print(
+            "warning: this cluster checks no tokens, so anybody may do everything. Nodes check them"
+            " once they have a root_token_file; to try it: CUTE_ROOT_TOKEN_FILE=FILE cute up",
+            file=sys.stderr,
+        )
+
+
+async def _is_open(server: str | None) -> bool:
+    """Tell whether a node answers without a token. Removes the variable CUTE_TOKEN."""
+    if not os.environ.pop("CUTE_TOKEN", None):
+        return True  # the token was just created without one
+    try:
+        async with client_of(TokenCalls, server) as client:
+            await client.cluster(timeout=FIRST_CONTACT_S)
+    except CuteError:
+        return False
+    return True
 
 
 @token.command(epilog="Example: cute token ls --json")

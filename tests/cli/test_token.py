@@ -39,6 +39,16 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         assert "was revoked" in refused.stderr
 
 
+async def test_a_cluster_that_checks_no_tokens_is_named(url: str) -> None:
+    for variables in {}, {"CUTE_TOKEN": "any"}:
+        made = await cute_here(
+            "token", "create", "app", "--role", "read", "--server", url, **variables
+        )
+        assert re.fullmatch(b"cute_[!-~]+\n", made.stdout)
+        assert (made.code, "this cluster checks no tokens" in made.stderr) == (0, True)
+        await cute_here("token", "revoke", "app", "--server", url)
+
+
 async def test_a_token_s_file_is_read_before_anything_is_asked(tmp_path: Path) -> None:
     wrong = await cute_here("stream", "ls", "--token-file", str(tmp_path / "nowhere"))
     assert wrong.code == 2
