@@ -95,6 +95,16 @@ OTHER_VERBS = {
     "show": ("info",),
 }
 """Aliases of subcommands behind `stream`, `group` and so on, where the group lacks the name."""
+GROUPS_OF_VERBS = {
+    "alter": "stream",
+    "commit": "group",
+    "info": "stream",
+    "resend": "group",
+    "restore": "backup",
+    "revoke": "token",
+    "trim": "stream",
+}
+"""Groups by the subcommands that people type without them."""
 
 
 class ReaderHasEnough(Exception):
@@ -129,6 +139,8 @@ class LazyGroup(click.Group):
             from difflib import get_close_matches
 
             near = get_close_matches(args[0], {**COMMANDS, **OTHER_NAMES})
+            if args[0] in GROUPS_OF_VERBS:
+                near = [f"{GROUPS_OF_VERBS[args[0]]} {args[0]}"]
             hint = f" Did you mean {' or '.join(map(repr, near))}?" if near else ""
             raise click.UsageError(f"No such command {args[0]!r}.{hint}", ctx)
         name, command, rest = super().resolve_command(ctx, args)

@@ -47,12 +47,21 @@ class PositionType(click.ParamType[Position]):
             timestamp = parse_place(value, Local.ALL)
         except ValueError as error:
             self.fail(f"{error}, and no offset", param, ctx)
-        if not _has_zone(value):
+        if not has_zone(value):
             click.echo(f"{value} is taken for {moment_text(timestamp)}", err=True)
         return Position(timestamp=timestamp)
 
 
-def _has_zone(text: str) -> bool:
+def tell_of_each(partitions: int, start: Position, stop: Position | None = None) -> None:
+    """Say on stderr that a negative offset counts in each partition, if there are several."""
+    for position in (start, stop):
+        if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:
+            told = f"{offset} counts from the end of each of {partitions} partitions"
+            instead = f"; -n {-offset} gives the newest of all" if position is start else ""
+            click.echo(told + instead, err=True)
+
+
+def has_zone(text: str) -> bool:
     """Return whether `text` is a time that means the same in every time zone, and no number."""
     try:
         return not text.isdigit() and parse_place(text) >= 0

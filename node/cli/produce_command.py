@@ -16,6 +16,7 @@ import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
 from .connect import connected, json_option, on_loop, server_option, stream_argument
+from .copies.fields import Fields
 from .copies.line_records import LineRecords, separator_of
 from .copies.rows import rows_of, rows_option
 from .lines import lines_of, opened
@@ -119,6 +120,14 @@ class Tally:
 )
 @rows_option
 @click.option(
+    "--key-field", metavar="NAME", help="Take the key from this field of each JSON line or row."
+)
+@click.option(
+    "--time-field",
+    metavar="NAME",
+    help="Take the time from this field of each JSON line or row; one without a zone is local.",
+)
+@click.option(
     "--compression",
     type=click.Choice(["zstd", "lz4"], case_sensitive=False),
     help="Compress batches before they are sent; they are kept that way.",
@@ -140,6 +149,8 @@ async def produce(
     key_sep: str | None,
     is_raw: bool,
     is_rows: bool,
+    key_field: str | None,
+    time_field: str | None,
     compression: str | None,
     batch: int | None,
     if_offset: int | None,
@@ -160,14 +171,22 @@ async def produce(
         raise click.UsageError("--batch makes no sense where all records are one batch")
     if is_rows and (is_raw or key_sep is not None):
         raise click.UsageError("--rows makes JSON of the input: neither --raw nor --key-sep fits")
+    fields = None
+    if key_field is not None or time_field is not None:
+        if key_sep is not None:
+            raise click.UsageError("--key-field and --time-field need JSON: --key-sep does not fit")
+        fields = Fields(key_field, time_field, is_rows=is_rows)
+    check = None if fields is None else fields.record_of
     text = text_of(file, words)
     separator = None if key_sep is None else separator_of(key_sep)
-    records = LineRecords(separator, file, is_raw=is_raw or is_rows)
+    records = LineRecords(separator, fields, file, is_raw=is_raw or is_rows)
     tally = Tally(stream)
     async with connected(server) as client:
         with (
             opened("-" if text else file) as descriptor,
-            rows_of(descriptor) if is_rows and not text else nullcontext(descriptor) as source,
+            rows_of(descriptor, check)
+            if is_rows and not text
+            else nullcontext(descriptor) as source,
             progress("produced") as count_more,
         ):
             try:

@@ -24,7 +24,7 @@ from ...common.moments import END_MS
 from ...common.units import MiB
 from .connect import connected, on_loop, server_option, stream_argument
 from .output import progress
-from .positions import Position, PositionType
+from .positions import Position, PositionType, tell_of_each
 
 Format = Literal["value", "json"]
 
@@ -92,7 +92,7 @@ _key_option = click.option("--key", help="Only records with this key.")
     type=PositionType(),
     help="First record: -10 for the last ten; or only what is not older than a time: -10m, 09:00.",
 )
-@click.option("stop", "--to", type=PositionType(), help="Only what is before this offset or time.")
+@click.option("stop", "--to", "--until", type=PositionType(), help="End before an offset or time.")
 @_key_option
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only so many, the newest.")
@@ -131,6 +131,7 @@ async def read(
             )
             for name, told_as in await partitions_of(client, stream)
         }
+        tell_of_each(len(ranges), start, stop)
         read: ReadPages = partial(client.read_pages, key=key, consistency=consistency)
         until = None if stop is None else stop.timestamp
         if (start.timestamp, until) != (None, None):
@@ -324,6 +325,7 @@ async def tail(
         async with connected(server) as client:
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
+            tell_of_each(len(names), first)
             ranges = {told_as: await _range_from(client, name, first) for name, told_as in names}
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cute_logger.node.cli.main import cute
+from cute_logger.node.cli.main import GROUPS_OF_VERBS, cute
 from cute_logger.node.cli.produce_command import text_of
 from support.command import cute as cute_command
 from support.command import cute_here
@@ -44,6 +44,13 @@ def test_what_is_no_command_names_the_nearest() -> None:
     with pytest.raises(click.UsageError) as refusal:
         cute.resolve_command(click.Context(cute), ["strem"])
     assert "'stream'" in refusal.value.format_message()
+
+
+@pytest.mark.parametrize(("verb", "group"), GROUPS_OF_VERBS.items())
+def test_a_subcommand_alone_names_its_group(verb: str, group: str) -> None:
+    with pytest.raises(click.UsageError, match=f"Did you mean '{group} {verb}'"):
+        cute.resolve_command(click.Context(cute), [verb])
+    assert verb in cute.get_command(click.Context(cute), group).commands
 
 
 async def test_flags_of_other_tools_are_taken(node: ScriptedNode) -> None:

@@ -78,7 +78,7 @@ def test_values_that_are_no_records_are_for_produce(text: bytes) -> None:
 
 def test_numbers_keep_their_digits() -> None:
     line = b'{"key": 1234567890123456781, "value": {"a": [12345678901234567891, 1.10]}}'
-    record, _ = record_in(line)
+    record, *_ = record_in(line)
     assert record.key == b"1234567890123456781"
     assert record.value == b'{"a": [12345678901234567891, 1.10]}'
 

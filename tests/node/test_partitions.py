@@ -148,3 +148,39 @@ async def test_a_key_is_put_where_kafkas_clients_put_it(clicks) -> None:
         assert await log.partition("clicks", "c7") == NAMES[partition_of(b"c7", 3)]
         await log.create_stream("orders")
         assert await log.partition("orders", "c7") == "orders"
+
+
+@pytest.mark.parametrize(
+    ("count", "sources", "note"),
+    [
+        (3, [[0], [1], [2]], ""),
+        (1, [[0, 1, 2]], "has one partition, and the input has more: its partition 1 goes to copy"),
+        (2, [[0, 2], [1]], "its partition 2 goes to copy, and likewise partition N to N modulo 2"),
+        (4, [[0], [1], [2], []], "has 4 partitions, and the input has records for the first 3"),
+    ],
+)
+async def test_an_import_keeps_partitions_or_says_so(
+    clicks, count: int, sources: list[list[int]], note: str
+) -> None:
+    server = ["--server", clicks.config.http_url]
+    exported = (await cute_here("export", "clicks", *server)).stdout.splitlines(keepends=True)
+    async with AsyncClient([clicks.config.http_url]) as log:
+        names = (await log.create_stream("copy", partitions=count)).partitions or ["copy"]
+        for end, repeated in (3, 0), (6, 3), (6, 6):
+            done = await cute_here("import", "copy", *server, stdin=b"".join(exported[:end]))
+            assert done.stdout.decode() == f"{end} records, {repeated} of them were in already\n"
+        assert note in done.stderr
+        assert done.stderr.count("\n") == bool(note)
+        for name, numbers in zip(names, sources, strict=True):
+            wanted = [f"{NAMES[number]} {letter}".encode() for number in numbers for letter in "ab"]
+            assert [record.value for record in await log.read(name)] == wanted
+
+
+async def test_a_count_from_the_end_is_said_to_be_of_each(clicks) -> None:
+    server = ["--server", clicks.config.http_url]
+    read = await cute_here("read", "clicks", "--from", "-1", *server)
+    assert len(read.stdout.splitlines()) == 3
+    assert "-1 counts from the end of each of 3 partitions; -n 1" in read.stderr
+    assert (await cute_here("read", "clicks@1", "--from", "-1", *server)).stderr == ""
+    before = await cute_here("read", "clicks", "--until", "1", *server)
+    assert before.stdout.decode().splitlines() == [f"{name} a" for name in NAMES]

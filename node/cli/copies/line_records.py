@@ -10,6 +10,7 @@ import click
 
 from ....client import Record
 from ..lines import retyped
+from .fields import Fields
 from .rows import columns_in
 
 _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
@@ -18,18 +19,25 @@ _ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
 class LineRecords:
     """A converter of lines to records, in order. Each warning goes to stderr once."""
 
-    def __init__(self, separator: bytes | None, file: str, *, is_raw: bool) -> None:
-        """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE."""
+    def __init__(
+        self, separator: bytes | None, fields: Fields | None, file: str, *, is_raw: bool
+    ) -> None:
+        """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE, with
+        `fields` a JSON object.
+        """
         self.forms: list[str] = []
         """Names of the encodings that were undone in the input; `lines_of` fills it."""
         self._separator = separator
+        self._fields = fields
         self._file = file
         self._is_raw = is_raw
         self._is_windows: bool | None = None
         """Whether most of the first lines end with b"\\r\\n" (those within a field of CSV do not);
         None before the first line."""
-        self._has_return = self._has_empty = False
-        """Whether the first carriage return, and the first empty line, were reported."""
+        self._has_return = False
+        """Whether the first carriage return was reported."""
+        self._tells_empty = separator is None and fields is None
+        """Whether empty lines become records, and the first is still to be reported."""
         self._count = 0
         self._keyless = 0
 
@@ -38,8 +46,11 @@ class LineRecords:
             lines = self._as_text(lines)
         if self._separator is not None:
             return self._split(lines, self._separator)
+        numbered = enumerate(lines, self._count + 1)
         self._count += len(lines)
-        return [*lines]
+        if self._fields is None:
+            return [*lines]
+        return [self._fields.record_of(line, number) for number, line in numbered if line.strip()]
 
     def finish(self) -> None:
         """Report what can be counted only at the end."""
@@ -59,8 +70,8 @@ class LineRecords:
             self._has_return = True
             odd = next(index for index, line in enumerate(lines) if b"\r" in line)
             _say(f"line {self._count + odd + 1} has a carriage return, and so has its record")
-        if not self._has_empty and self._separator is None and b"" in lines:
-            self._has_empty = True
+        if self._tells_empty and b"" in lines:
+            self._tells_empty = False
             _say(f"line {self._count + lines.index(b'') + 1} is empty, and so is its record")
         return lines
 

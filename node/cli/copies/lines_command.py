@@ -20,7 +20,7 @@ from ..output import print_json, progress
 from ..positions import LocalPath
 from ..read_command import FORMATS, partitions_of
 from .importing import Importing, NoRecord
-from .other_forms import Form, form_of
+from .other_forms import PLAIN_TEXT, Form, form_of
 from .rows import rows_of, rows_option
 
 _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
@@ -64,6 +64,8 @@ async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_
     They keep key, value, headers and time, and get new offsets. After an import that was broken
     off give the same command again: what is in already is not appended twice, as long as the
     stream remembers idempotency keys (a day: dedupe.window.ms).
+
+    A line that names a partition goes to the partition of STREAM with the same number.
     """
     forms: list[str] = []
     async with connected(server) as client:
@@ -117,5 +119,8 @@ async def _add(
         command = retyped(file, programs, ("import", form.command))
         command += " --rows" if form.is_rows else ""
         what = "its records" if form.command == "import" else "each value"
+        if form.command == "produce" and form != PLAIN_TEXT:
+            what += ", without a key and with the present time unless you add --key-field NAME"
+            what += " --time-field NAME"
         told += f"{form.name}. This appends {what}:\n  {command}"
         raise click.ClickException(told) from error

@@ -42,6 +42,7 @@ _OBJECTS: Final = {
     frozenset({"records"}): Form("it is an answer of the HTTP API", "jq -c '.records[]'"),
 }
 """Forms by the fields that identify them."""
+PLAIN_TEXT: Final = Form("it is plain text", command="produce")
 _OTHER_OBJECT: Final = Form("it is an object with other fields", command="produce")
 _LAID_OUT: Final = Form("it is JSON, but not one object a line", is_rows=True)
 _NOT_UTF8: Final = Form("it is not UTF-8, but perhaps what Windows saves", is_rows=True)
@@ -113,6 +114,6 @@ def _form_of_text(line: bytes, *, is_first: bool) -> Form | None:
         return _CONTAINER_TEXT
     names = columns_in(line) if is_first else []
     if not names:
-        return Form("it is plain text", command="produce")
+        return PLAIN_TEXT
     command = "import" if _is_record(dict.fromkeys(names)) else "produce"
     return Form("it is CSV", command=command, is_rows=True)

@@ -7,7 +7,7 @@ import csv
 import json
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from io import StringIO, TextIOWrapper
 from itertools import chain
@@ -38,10 +38,12 @@ _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
 
 
 @contextmanager
-def rows_of(source: int) -> Iterator[int]:
+def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) -> Iterator[int]:
     """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
     All input is read first, so that a mistake far down ends the command before anything is sent.
+    `check` is called with each line and its number, from 1, to find more mistakes.
+
     Raises OSError, NoPlainText, and click.ClickException.
     """
     from tempfile import TemporaryFile  # every command would pay for it
@@ -50,8 +52,10 @@ def rows_of(source: int) -> Iterator[int]:
         encoding = _save(source, saved)
         text = TextIOWrapper(saved, encoding, newline="")
         try:
-            for row in _rows(text):
-                lines.write(row.encode() + b"\n")
+            for number, row in enumerate(map(str.encode, _rows(text)), 1):
+                if check is not None:
+                    check(row, number)
+                lines.write(row + b"\n")
         except UnicodeError as error:
             raise click.ClickException("the input is neither UTF-8 nor windows-1252") from error
         lines.seek(0)
@@ -148,7 +152,7 @@ def _csv_rows(text: IO[str]) -> Iterator[str]:
             if len(row) > len(names):
                 told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
                 raise click.ClickException(f"{told}, and the first line names {len(names)}")
-            if row:
+            if any(row):  # Excel saves rows that were once used as `;;;`
                 yield json.dumps(dict(zip(names, row, strict=False)), ensure_ascii=False)
     except csv.Error as error:
         raise click.ClickException(f"line {rows.line_num} is no CSV: {error}") from error
