@@ -156,7 +156,8 @@ class StreamReplaced(Refused):
 
 def stream_replaced(name: str, wanted: str | None, found: str) -> StreamReplaced:
     return StreamReplaced(
-        f"stream {name} is another one now, with other records at its offsets: begin anew",
+        f"stream {name} is another one now: if it was created again, groups start at its first"
+        " record; if it was restored, it may lack the newest records, and groups keep their places",
         stream=name,
         stream_id=wanted,
         id=found,

@@ -35,8 +35,9 @@ class Consumer:
     survives every failover.
 
     The loop raises LeaseLost if another member has taken over, Gap if records were removed before
-    they were read, and UnknownStream if the stream was deleted (with `replaced_by` if it was
-    created again).
+    they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was created
+    again or restored), and SessionLost or UnknownStream if the cluster was restored. A restore
+    keeps the group's place: to rebuild from the first record, commit that offset first.
     """
 
     def __init__(

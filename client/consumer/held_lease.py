@@ -107,7 +107,9 @@ class HeldLease:
                     await self._log.release_lease(renewed)
                 if renewed.stream_id != lease.stream_id:
                     raise UnknownStream(
-                        f"stream {self._stream} is another one now",
+                        f"stream {self._stream} is another one now: if it was created again, groups"
+                        " start at its first record; if it was restored, it may lack the newest"
+                        " records, and groups keep their places",
                         code="stream_replaced",
                         facts={"id": renewed.stream_id},
                     )

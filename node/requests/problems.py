@@ -122,7 +122,8 @@ TABLE: Final[Mapping[str, Row]] = {
     "stream_replaced": Row(
         410,
         "Another stream has this name now",
-        "The one that was meant is deleted: begin anew.",
+        "It was created again, and groups start at its first record; or it was restored, alone or"
+        " with the cluster, may lack the newest records, and groups keep their places.",
         ("stream", "stream_id", "id"),
     ),
     "session_lost": Row(

@@ -359,3 +359,4 @@ async def test_a_stream_that_goes_ends_it(log: AsyncClient, is_made_again: bool)
     with pytest.raises(UnknownStream) as gone:
         await outlive()
     assert (gone.value.replaced_by is not None) is is_made_again
+    assert ("restored" in str(gone.value)) is is_made_again
