@@ -37,7 +37,11 @@ async def test_a_drill_and_a_wrong_deletion(cluster: ProcessCluster, tmp_path: P
         await client.delete_stream("invoices")
         await client.create_stream("invoices")
         await client.produce("invoices", "new")
-        told = await Runbook("wrong-deletion", cluster, here).do(5)
+        await Runbook("backups", cluster, here).do()  # the newest backup has the new invoices
+        book = Runbook("wrong-deletion", cluster, here)
+        told = await book.do(4)
+        book.here["TIME"] = (await book.do(code=1)).partition("--until ")[2].split()[0]
+        await book.do()
         assert "billing\torders\t2\t1\n" in told
         assert await client.committed_offset("billing", "orders") == 2
         wanted = {

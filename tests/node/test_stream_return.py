@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.node.cli.copies import stream_return
 from cute_logger.node.cli.copies.stream_return import BATCH_BYTES, batches
 from cute_logger.storage.batches.record import StoredRecord
 from support.command import cute, cute_here
 
-from .conftest import Node
+from .conftest import Node, leading, node_config
 
 
 @pytest.fixture
@@ -140,3 +143,111 @@ async def test_other_records_are_left_alone(client: AsyncClient, backup) -> None
     assert "with other records" in await backup("restore-stream", "orders", code=1)
     assert (await client.stream("orders")).high_watermark == 1
     assert "no backup" in await backup("restore-stream", "other", code=1)
+
+
+async def test_streams_of_one_name_are_told_apart(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    """Each was backed up twice, and once more after its deletion."""
+    for values in ("abcde", "", "xyz", "n"):
+        await client.create_stream("orders")
+        await backup("create")
+        if values:
+            await client.produce("orders", [*values])
+        await backup("create")
+        await client.delete_stream("orders")
+        await backup("create")
+    min((tmp_path / "backups/backups").iterdir()).write_bytes(b"damaged")
+    told = await backup("restore-stream", "orders", code=2)
+    choices = re.findall(r"--until (\S+)  (\d+) records", told)
+    assert [count for _, count in choices] == ["1", "3", "5"]
+    assert "orders" not in [each.name for each in await client.streams()]
+    assert (await backup("restore-stream", "orders", "--until", choices[2][0]))["records"] == 5
+
+
+@pytest.mark.parametrize("config", [{}, {"retention.ms": "3d"}])
+async def test_an_occupied_name_comes_with_the_way_to_the_old_stream(
+    client: AsyncClient, backup, config: dict[str, str]
+) -> None:
+    await client.create_stream("orders", config)
+    await client.create_index("orders", "by-key", "key")
+    await client.produce("orders", [*"abc"])
+    old = await backup("create")
+    await client.delete_stream("orders")
+    await client.create_stream("orders")
+    await client.produce("orders", "new")
+    await backup("create")
+    told = await backup("restore-stream", "orders", code=1)
+    assert f"--until {old['time']}" in told
+    assert "--as NAME" in told
+    assert not await client.indexes("orders")
+
+
+async def test_another_cluster_that_has_the_stream_is_named(
+    client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    await backup("create")
+    async with (
+        leading(node_config(tmp_path / "other")) as other,
+        AsyncClient([other.config.http_url]) as its,
+    ):
+        await its.create_stream("orders")
+        await its.produce("orders", "a")
+        theirs = (await backup("create", "--server", other.config.http_url))["cluster_id"]
+    assert f"--cluster-id {theirs}" in await backup("restore-stream", "orders", code=1)
+    assert (await backup("restore-stream", "orders", "--cluster-id", theirs))["records"] == 1
+
+
+async def test_a_finished_restore_leaves_groups_alone_and_tells_where_they_are(
+    node: Node, client: AsyncClient, backup, tmp_path: Path
+) -> None:
+    """One consumer is at work again; another was rewound, to rebuild its state."""
+    await client.create_stream("orders", partitions=2)
+    await client.produce("orders", [*"abcd"])
+    for group in ("billing", "table"):
+        await client.commit_offset(group, "orders", 2)
+    await client.commit_offset("billing", "orders@1", 0)
+    await backup("create")
+    await client.delete_stream("orders")
+    await backup("restore-stream", "orders")
+    assert await client.committed_offset("table", "orders") == 2
+    await client.commit_offset("table", "orders", (await client.stream("orders")).log_start_offset)
+    await client.commit_offset("billing", "orders", 3)
+    for name in ("orders", "orders@1"):
+        await client.lease("billing", name)
+
+    words = ("backup", "restore-stream", str(tmp_path / "backups"), "orders")
+    done = await cute_here(*words, CUTE_SERVER=node.config.http_url)
+    assert done.code == 0, done.stderr
+    for told in (b"nothing was changed", b"billing\torders\t3\t1\n", b"table\torders\t0\t4\n"):
+        assert told in done.stdout
+    async with client.consume("orders", group="table") as orders:
+        assert (await anext(orders)).value == b"a"
+
+
+async def test_a_restore_that_broke_off_goes_on(
+    client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It breaks off within the records, then before the group is placed."""
+    await client.create_stream("orders")
+    await client.produce("orders", [*"abcde"])
+    await client.commit_offset("billing", "orders", 4)
+    await backup("create")
+    await client.delete_stream("orders")
+    monkeypatch.setattr(stream_return, "BATCH_RECORDS", 2)
+    sent = stream_return._sent
+
+    def sent_until_c(record: StoredRecord) -> Record:
+        if record.value == b"c":
+            raise OSError("broken off")
+        return sent(record)
+
+    for patch in (
+        mock.patch.object(stream_return, "_sent", sent_until_c),
+        mock.patch.object(stream_return.StreamReturn, "_set", side_effect=OSError("broken off")),
+    ):
+        with patch, pytest.raises(AssertionError, match="broken off"):
+            await backup("restore-stream", "orders")
+    assert (await backup("restore-stream", "orders"))["groups"][0]["offset"] == 4
+    assert await client.committed_offset("billing", "orders") == 4
+    assert (await client.stream("orders")).high_watermark == 5

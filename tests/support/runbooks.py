@@ -28,22 +28,22 @@ class Runbook:
     ) -> None:
         self._blocks = _BLOCK.findall((PAGES / f"{page}.md").read_text())
         self._cluster = cluster
-        self._here: dict[str, str] = {}
+        self.here: dict[str, str] = {}
         for number, (name, port) in enumerate(cluster.raft.items(), 1):
             host = cluster.sites[name].host
-            self._here |= {
+            self.here |= {
                 f"/var/lib/cute/{name}": str(cluster.data_of(name)),
                 f"10.0.0.{number}": host,
                 f"10.0.0.{number}:9101": f"{host}:{port}",
             }
-        self._here |= here or {}
+        self.here |= here or {}
 
     async def do(self, blocks: int = 1, code: int = 0) -> str:
         """Do the next blocks in one shell; return what they print. They end with this exit code."""
         typed, self._blocks = "".join(self._blocks[:blocks]), self._blocks[blocks:]
-        names = "|".join(map(re.escape, sorted(self._here, key=len, reverse=True)))
+        names = "|".join(map(re.escape, sorted(self.here, key=len, reverse=True)))
         script = re.sub(
-            rf"(?<![\w.]){names and f'(?:{names})'}(?!\w)", lambda name: self._here[name[0]], typed
+            rf"(?<![\w.]){names and f'(?:{names})'}(?!\w)", lambda name: self.here[name[0]], typed
         )
         process = await asyncio.create_subprocess_exec(
             *("bash", "-e", "-c", f"set -m\n{script}"),

@@ -70,6 +70,18 @@ def one_owner(location: BackupLocation) -> str:
     return known_owner(location, wanted.strip())
 
 
+def owners_with(location: BackupLocation, stream: str, *, besides: str) -> list[str]:
+    """Return the ids of the other clusters that have `stream` in a backup, the latest first."""
+    found = list[str]()
+    for name in reversed(names_in(location)):
+        owner = owner_of(name)
+        if owner is not None and owner not in (besides, *found):
+            with suppress(BadBackup):
+                if stream in load(location, name).streams:
+                    found.append(owner)
+    return found
+
+
 def _summary(location: BackupLocation, names: list[str]) -> str:
     """Describe a cluster by its newest readable backup: time, nodes, streams."""
     for name in reversed(names):

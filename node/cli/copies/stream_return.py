@@ -37,6 +37,10 @@ class NotBrought(StorageError):
     """The stream cannot be brought back; the message says why."""
 
 
+class Occupied(NotBrought):
+    """The stream to fill has records that are not the backup's."""
+
+
 class GroupProgress(NamedTuple):
     """A group's progress: all below `offset` is done, except the records at `open`."""
 
@@ -51,6 +55,11 @@ class Brought(NamedTuple):
     name: str
     records: int
     groups: list[GroupProgress]
+    """The groups that this run has placed."""
+    kept: list[str]
+    """The backup's other groups: they have an offset in the restored stream already."""
+    was_there: bool
+    """True if no record was missing."""
 
 
 class _NewOffsets:
@@ -99,31 +108,58 @@ class StreamReturn:
         """The lock for renewing or ending a lease: one that was ended must not come back."""
 
     async def bring(self, partitions: Mapping[str, str]) -> list[Brought]:
-        """Fill streams that are there and empty, or that a call before this one has begun to fill.
+        """Fill streams that have passed `check_free`: empty ones, or those an earlier run began.
 
         `partitions`: the streams to fill, by their names in the backup. Raises NotBrought,
         BadBackup, and what the client raises: LeaseLost if a consumer is at work already.
         """
         groups = _progress(self._state)
+        counts = {old: await self._count_if_filled(old, new) for old, new in partitions.items()}
+        left = {name: groups[name] for name in partitions}
         for name, target in partitions.items():
-            await self._check_empty(name, target)
-        wanted = [(each.group, new) for old, new in partitions.items() for each in groups[old]]
+            if counts[name] is not None:
+                # These groups may be at work again, or rewound on purpose: leave them alone.
+                left[name] = [
+                    each
+                    for each in groups[name]
+                    if await self._client.committed_offset(each.group, target) is None
+                ]
+        wanted = [(each.group, new) for old, new in partitions.items() for each in left[old]]
         async with self._held(wanted) as leases:
             found = []
             for name, target in partitions.items():
-                count, moved = await self._copy(name, target, groups[name])
+                count, moved = counts[name], list[GroupProgress]()
+                if count is None or left[name]:
+                    count, moved = await self._copy(name, target, left[name])
                 for progress in moved:
                     async with self._renewing:
                         await self._set(leases.pop((progress.group, target)), progress)
-                found.append(Brought(target, count, moved))
+                kept = [each.group for each in groups[name] if each not in left[name]]
+                found.append(Brought(target, count, moved, kept, counts[name] is not None))
         return found
 
-    async def _check_empty(self, name: str, target: str) -> None:
-        if (await self._client.stream(target)).high_watermark:
-            try:
-                await self._client.idempotency_receipt(target, self._key(name, 0))
-            except UnknownIdempotencyKey:
-                raise NotBrought(f"{target} is there, with other records") from None
+    async def check_free(self, partitions: Mapping[str, str]) -> None:
+        """Raise Occupied if a stream to fill has records that no run of this restore appended."""
+        for name, target in partitions.items():
+            there = await self._client.stream(target)
+            if there.high_watermark and not await self._has_batch(name, target, 0):
+                raise Occupied(f"{target} is there, with other records")
+
+    async def _count_if_filled(self, name: str, target: str) -> int | None:
+        """Return the count of records if `target` has them all, else None."""
+        stream = self._state.machine.streams[name]
+        if not (await self._client.stream(target)).high_watermark:
+            end = min(stream.next_offset, self._below.get(name, stream.next_offset))
+            return 0 if end <= stream.log_start_offset else None
+        sizes = await asyncio.to_thread(lambda: [*map(len, batches(self._records(stream)))])
+        return sum(sizes) if await self._has_batch(name, target, sum(sizes[:-1])) else None
+
+    async def _has_batch(self, name: str, target: str, offset: int) -> bool:
+        try:
+            await self._client.idempotency_receipt(target, self._key(name, offset))
+        except UnknownIdempotencyKey:
+            return False
+        return True
 
     def _key(self, name: str, offset: int) -> str:
         """Return the key under which the records from a new offset on are appended."""
