@@ -148,6 +148,8 @@ def print_recovery(done: Recovery, others: Sequence[str]) -> None:
         print(f"kept {name}: {_extent(stream)}{_until(stream)}")
     print("whatever was acknowledged behind that is lost")
     print(f"readers find this in the stream {EVENTS}")
+    print("tokens that were revoked behind that work again: see `cute token ls`, and revoke again")
+    print("groups keep the offsets that they had in this data")
     if others:
         print(
             f"now start {done.node}, move the data folders of {', '.join(others)} out of the way, "

@@ -52,7 +52,7 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
     with an empty disk, under another disk id, and so does not vote on what it lost.
     """
     try:
-        return open_folder(config, files)
+        recovered = open_folder(config, files)
     except Damaged as damage:
         if not config.peers:
             raise
@@ -60,12 +60,19 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
             "the data is damaged: sets it aside, to fetch it anew",
             extra={"path": damage.path, "position": damage.position, "reason": damage.reason},
         )
+    else:
+        if recovered.members.initial_members_differ():
+            logger.warning(
+                "the settings name other members than the log: the log rules",
+                extra={"members": [member.id for member in recovered.members.newest.members]},
+            )
+        return recovered
     set_aside(config.data, config.id, files)
     return open_folder(config, files)
 
 
 def open_folder(config: ReplicaConfig, files: FileSystem) -> Recovered:
-    """Do what `recover` does, but raise Damaged and set nothing aside."""
+    """Do what `recover` does, but raise Damaged, set nothing aside, and compare no members."""
     with ExitStack() as opened:
         folder = opened.enter_context(DataFolder.open(config.data, config.id, files=files))
         streams = opened.enter_context(StreamFiles(folder, files))
@@ -145,9 +152,4 @@ def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, w
             elif members.cluster_id is None and entry.payload[:1] == COMMAND:
                 members.cluster_id = _cluster_named(entry.payload)
         at = entries[-1].index + 1
-    if members.initial_members_differ():
-        logger.warning(
-            "the settings name other members than the log: the log rules",
-            extra={"members": [member.id for member in members.newest.members]},
-        )
     return members

@@ -70,11 +70,24 @@ def test_force_makes_a_new_cluster_of_a_folder_of_any_version(
     assert cute("force", str(folder), *words) == 0
     told = capsys.readouterr().out
     assert "whatever was acknowledged behind that is lost" in told
+    assert "revoke again" in told
     assert "start n1, move the data folders of n2, n3 out of the way" in told
     (after,) = looked_at(capsys, folder)["folders"]
     assert after["cluster_id"] != before["cluster_id"]
     assert after["last_term"] > before["last_term"]
     assert after["streams"].items() >= before["streams"].items()
+
+
+def test_force_does_not_warn_of_other_members(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = copied("v1-clean", tmp_path)
+    for _ in range(2):  # the second time, the log has exactly these members
+        (before,) = looked_at(capsys, folder)["folders"]
+        words = ("--id", "n1", "--cluster", CLUSTER, "--confirm", before["cluster_id"])
+        assert cute("force", str(folder), *words) == 0
+        capsys.readouterr()
+    assert "other members" not in caplog.text
 
 
 @as_root

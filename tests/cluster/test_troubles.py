@@ -257,6 +257,8 @@ def damage(data: Path, text: bytes) -> bool:
 
 async def test_a_majority_is_gone_for_ever(ward: Ward) -> None:
     before = await scrape(ward)
+    backups = {"/mnt/backups": f"{ward.folder}/backups"}
+    await Runbook("backups", ward, backups).do()
     ward.kill("n2", "n3")
     await finds(ward, 2, "no_leader")
     silent = await scrape(ward)
@@ -268,11 +270,14 @@ async def test_a_majority_is_gone_for_ever(ward: Ward) -> None:
     shutil.rmtree(ward.data_of("n2"))
     shutil.rmtree(ward.data_of("n3"))
     cluster_id = next(name.split('"')[1] for name in before if name.startswith("cute_node_info"))
-    book = Runbook("majority-gone", ward, {"CLUSTER_ID": cluster_id})
-    assert "n1 is the new cluster" in await book.do(2)
+    book = Runbook("majority-gone", ward, {"CLUSTER_ID": cluster_id} | backups)
+    assert "last index" in await book.do()
+    assert cluster_id in await book.do()
+    assert "n1 is the new cluster" in await book.do()
     ward.start()
     await ward.leader()
     assert await book.do()
+    assert " at index " in await book.do()
     after = await scrape(ward)
     for nobody in (silent, down):
         check_raised(ward.folder, {"CuteNoLeader"}, before, nobody)
