@@ -437,3 +437,26 @@ async def test_the_newest_backup_from_before_a_moment(
             around(place, owner, moment)
     with pytest.raises(BadBackup, match="has the record orders:13"):
         around(place, owner, RestorePoint(stream="orders", offset=13))
+
+
+async def test_a_backup_gives_up_without_a_leader(
+    cluster: list[Node], place: Folder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node that is left still believes that it leads when the command begins."""
+    monkeypatch.setattr(taking, "LEADERLESS_S", 0.3)
+    monkeypatch.setattr(taking, "LOOK_S", 0.05)
+    for node in cluster[1:]:
+        await node.replica.stop()
+        node.context.replica = None
+    async with asyncio.timeout(60):
+        done = await cute_here(
+            "backup", "create", place.url, CUTE_SERVER=cluster[0].config.http_url
+        )
+    assert done.code == 1
+    assert "a backup needs a leader" in done.stderr
+    assert "copy its data folder" in done.stderr
+
+
+async def test_too_short_a_keep_names_the_minimum(place: Folder) -> None:
+    done = await cute_here("backup", "create", place.url, "--keep", "1h")
+    assert (done.code, "1h is too short, the minimum is 1d" in done.stderr) == (2, True)

@@ -36,7 +36,10 @@ backup.add_command(restore_stream)
 def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> int | None:
     keep_ms = span_ms(ctx, param, value)
     if keep_ms is not None and keep_ms < UNUSED_S * 1000:
-        raise click.BadParameter("at least 1d: a backup that is being made may need what goes")
+        raise click.BadParameter(
+            f"{value} is too short, the minimum is 1d: a backup that is still running may need the"
+            " files of older ones"
+        )
     return keep_ms
 
 
@@ -49,7 +52,8 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
     "--keep",
     metavar="AGE",
     callback=_keep_ms,
-    help="Then remove this cluster's backups that are not needed to go back so far, such as 30d.",
+    help="Then remove this cluster's backups that are not needed to go back so far, such as 30d;"
+    " at least 1d.",
 )
 @click.option(
     "--predecessor",
@@ -67,7 +71,7 @@ async def create(
     """Copy the cluster as it is now to URL; what is there already is not sent again.
 
     It is taken from a follower while the cluster serves, and has everything that was acknowledged
-    before: records, settings, groups, idempotency keys, tokens.
+    before: records, settings, groups, idempotency keys, tokens. The cluster needs a leader.
 
     Several clusters may keep their backups at one URL.
     """

@@ -13,10 +13,11 @@ from collections import deque
 from collections.abc import Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, NoReturn
 
-from ....client import Refused
+from ....client import NoLeader, Refused
 from ....client.calls.backups import BackupCalls
+from ....client.calls.base import DEFAULT_TIMEOUT_S
 from ....replication.inspection.survey import extents
 from ....replication.state.machine import StateMachine
 from ....replication.state.recent import Recent
@@ -42,6 +43,10 @@ SMALL_BYTES = 1 << 20
 """Size below which a piece is sent again together with what follows, once that is as large. A
 segment that grows slowly would otherwise become thousands of files."""
 ATTEMPTS = 20
+LEADERLESS_S = DEFAULT_TIMEOUT_S
+"""Time without a leader after which a backup gives up, as other commands do."""
+LOOK_S = 1.0
+"""Interval of asking who leads, while the checkpoint is awaited."""
 
 
 class SegmentGone(Exception):
@@ -77,7 +82,7 @@ class _Copy:
 
     async def attempt(self) -> Taken:
         began_ms = time.time_ns() // 1_000_000
-        state = await self._calls.checkpoint()
+        state = await self._checkpoint()
         machine = StateMachine(Recent(0), 0)
         logs = restore(checkpoint.parse(state, "the node's checkpoint"), machine)
         cluster_id = machine.cluster_id
@@ -106,6 +111,30 @@ class _Copy:
         )
         name = await asyncio.to_thread(_save, self._location, backup)
         return Taken(name, backup, self._sent_bytes + len(state))
+
+    async def _checkpoint(self) -> bytes:
+        """Return a node's checkpoint. Raises NoLeader after `LEADERLESS_S` without a leader."""
+        # The call's own limit is minutes, since a large checkpoint takes them to write.
+        asking = asyncio.create_task(self._calls.checkpoint())
+        watching = asyncio.create_task(self._watch_leader())
+        try:
+            await asyncio.wait({asking, watching}, return_when=asyncio.FIRST_COMPLETED)
+            return asking.result() if asking.done() else watching.result()
+        finally:
+            asking.cancel()
+            watching.cancel()
+            await asyncio.gather(asking, watching, return_exceptions=True)
+
+    async def _watch_leader(self) -> NoReturn:
+        led_at = time.monotonic()
+        while time.monotonic() - led_at < LEADERLESS_S:
+            await asyncio.sleep(LOOK_S)
+            if (await self._calls.cluster()).leader is not None:
+                led_at = time.monotonic()
+        raise NoLeader(
+            "nobody leads, and a backup needs a leader: `cute doctor` says what is missing."
+            " To save a node's data meanwhile, stop that node and copy its data folder"
+        )
 
     async def _copy(
         self, cluster_id: str, rests: deque[Piece], names: list[str], gone: list[Piece]
