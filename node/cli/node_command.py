@@ -99,6 +99,7 @@ def _reload(running: int, config: NodeConfig) -> None:
         os.kill(running, signal.SIGHUP)
     except OSError as error:
         raise click.ClickException(f"process {running}: {error.strerror}") from error
+    print(f"the settings are valid; process {running} reads them again, and logs what has changed")
 
 
 def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:

@@ -120,7 +120,8 @@ async def test_sighup_makes_it_read_its_settings_again(tmp_path, ports) -> None:
         refused = await cute(*reload, **variables)
         assert (refused.code, "the nearest known one is 'polls_max'" in refused.stderr) == (2, True)
         file.write_text("polls_max = 6")
-        assert (await cute(*reload, **variables)).code == 0
+        done = await cute(*reload, **variables)
+        assert (done.code, b"the settings are valid" in done.stdout) == (0, True)
         lines = []
         async with asyncio.timeout(DEADLINE_S):
             while not lines or lines[-1].get("changed") != ["polls_max"]:
