@@ -114,3 +114,5 @@ class ClusterStatus:
     """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
     limits: list[LimitUse] = field(default_factory=list)
     """Limits of which 80 % or more is used; see the [table of limits](limits.md)."""
+    certificate_fault: str | None = None
+    """Reason that the answering node cannot use the TLS files on its disk; null if it can."""

@@ -98,6 +98,8 @@ class ClusterInfo:
     """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
     limits: list[LimitInfo] = field(default_factory=list)
     """Limits of which 80 % or more is used."""
+    certificate_fault: str | None = None
+    """Reason that the answering node cannot use the TLS files on its disk; None if it can."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh

@@ -25,8 +25,8 @@ LOOK_S: Final = 5.0
 DAY_S: Final = 86_400
 WARNING_S: Final = 30 * DAY_S
 """Time before a certificate's end from which a warning is logged once a day."""
-REFUSED_S: Final = 600.0
-"""Time between two errors about a certificate that everybody refuses."""
+REMIND_S: Final = 60.0
+"""Time between two lines about unusable files, or about a certificate that everybody refuses."""
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 
@@ -73,8 +73,9 @@ class Certificates:
         self._host = host
         self._seen = self._contents()
         self.current = self._load()
-        self._refused = ""
-        """The fault last logged about new files."""
+        self.files_fault = ""
+        """The reason that the files on disk are not in use; empty if they are."""
+        self._remind_at = 0.0
         self._warned_at = 0.0
         self._warn()
 
@@ -91,23 +92,33 @@ class Certificates:
             await asyncio.to_thread(self.look)
 
     def look(self) -> None:
-        """Take new files over if they are good; else say once what is wrong with them."""
+        """Take new files over if they are good; else log what is wrong, every `REMIND_S`."""
         try:
             contents = self._contents()
-            if contents != self._seen or self._is_refused():
+            is_new = contents != self._seen or self._is_refused()
+            if is_new:
                 found = self._load()
                 if found.fault and not self._is_refused():
                     raise BadCertificate(found.fault)
                 self._seen, self.current = contents, found
-                if not found.fault:
-                    self._warned_at = 0.0
-                    logger.info("new certificates are in use", extra={"path": self._files.cert})
-            self._refused = ""
+            self._note_fault("")
+            if is_new and not self.current.fault:
+                self._warned_at = 0.0
+                logger.info("new certificates are in use", extra={"path": self._files.cert})
         except BadCertificate as error:
-            if str(error) != self._refused:
-                self._refused = str(error)
-                logger.warning("the old certificates stay in use", extra={"reason": str(error)})
+            self._note_fault(str(error))
         self._warn()
+
+    def _note_fault(self, fault: str) -> None:
+        """Log a fault of the files when it begins or changes, while it lasts, and at its end."""
+        event, now = "the old certificates stay in use", time.monotonic()
+        extra = {"reason": fault or self.files_fault, "runbook": "docs/runbooks/certificates.md"}
+        if fault and (fault != self.files_fault or now >= self._remind_at):
+            self._remind_at = now + REMIND_S
+            logger.warning(event, extra=extra)
+        elif self.files_fault and not fault:
+            logger.info(f"over: {event}", extra=extra)
+        self.files_fault = fault
 
     def _is_refused(self) -> bool:
         """Return whether the certificates in use are refused for their dates."""
@@ -116,7 +127,7 @@ class Certificates:
 
     def _warn(self) -> None:
         now, fault = time.time(), self.current.fault
-        if now - self._warned_at < (REFUSED_S if fault else DAY_S):
+        if now - self._warned_at < (REMIND_S if fault else DAY_S):
             return
         if fault:
             self._warned_at = now

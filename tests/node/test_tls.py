@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import ssl
 from collections.abc import Awaitable, Callable
@@ -22,6 +23,7 @@ from cute_logger.replication.tls import certificates as certificates_module
 from cute_logger.replication.tls import handshakes
 from cute_logger.replication.tls.certificates import BadCertificate, Certificates
 from support.certificates import HOST, certified, files_of, settings_of
+from support.command import cute_here
 from support.replicas import until
 
 from .conftest import node_config
@@ -126,6 +128,32 @@ async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch,
         assert await certificate_of(node, folder) != before
         await log.produce("orders", b"after")
         assert [*log._caller._framed._connections.values()] == [connection]
+
+
+async def test_a_certificate_without_its_key_is_a_trouble_while_it_lasts(
+    node, folder, monkeypatch, caplog
+) -> None:
+    async def findings() -> list[Any]:
+        words = ("doctor", "--json", "--server", node.config.http_url)
+        done = await cute_here(*words, CUTE_CA=str(folder / "ca.pem"))
+        found = json.loads(done.stdout)["findings"]
+        return [each["reason"] for each in found if each["code"] == "certificate_files"]
+
+    monkeypatch.setattr(certificates_module, "REMIND_S", 0.0)
+    old = (folder / "n1.pem").read_bytes()
+    certified(folder, "n1")
+    new = (folder / "n1.pem").read_bytes()
+    (folder / "n1.pem").write_bytes(old)
+    with caplog.at_level(logging.INFO):
+        node.context.certificates.look()
+        node.context.certificates.look()
+        assert caplog.messages.count("the old certificates stay in use") >= 2
+        (reason,) = await findings()
+        assert "is not the key of" in reason
+        (folder / "n1.pem").write_bytes(new)
+        node.context.certificates.look()
+        assert "over: the old certificates stay in use" in caplog.messages
+    assert await findings() == []
 
 
 async def test_the_files_are_looked_at_without_being_asked(start_node, folder, monkeypatch) -> None:

@@ -61,11 +61,12 @@ def diagnose(survey: Survey) -> list[Finding]:
         return [Finding("unreachable", f"no node answers: {tried}", _page(tried), is_down=True)]
     info = survey.best()
     if info.leader is None:
-        return [*_no_leader(survey, info), *_of_nodes(info)]
+        return [*_no_leader(survey, info), *_unusable_files(survey), *_of_nodes(info)]
     return [
         *_disks(info),
         *_silent(survey, info),
         *_links(survey, info),
+        *_unusable_files(survey),
         *_certificates(survey),
         *_backups(info),
         *_limits(info),
@@ -148,6 +149,15 @@ def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
             if not node.connected and node.id in heard and view.node in heard:
                 reason = f"{view.node} does not hear {node.id}, though others do"
                 yield _of(node, "link_down", reason, "peer-down")
+
+
+def _unusable_files(survey: Survey) -> Iterator[Finding]:
+    """Yield a finding for each node with unusable TLS files, however many addresses it has."""
+    for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
+        if view.certificate_fault:
+            reason = f"{view.node} keeps its old certificate, and must not be restarted"
+            reason = f"{reason}: {view.certificate_fault}"
+            yield Finding("certificate_files", reason, "certificates", view.node, url)
 
 
 def _certificates(survey: Survey) -> Iterator[Finding]:

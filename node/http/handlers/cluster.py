@@ -55,7 +55,9 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
     """Describe the cluster, as this node sees it."""
     status = request.context.live_replica().status.cluster()
     seen = [each for each in status.limits if _may_see(request.caller, each)]
-    return answer(request, replace(status, limits=seen))
+    certificates = request.context.certificates
+    fault = certificates.files_fault if certificates is not None else ""
+    return answer(request, replace(status, limits=seen, certificate_fault=fault or None))
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:
