@@ -36,6 +36,7 @@ class Load:
         self._numbers = itertools.count()
 
     async def run(self, writers: int = 6) -> None:
+        ended = asyncio.Event()
         async with (
             AsyncClient(self.urls, ca=os.environ.get("CUTE_CA")) as client,
             http_session() as session,
@@ -45,7 +46,11 @@ class Load:
                 group.create_task(self._write(client))
             for url in self.urls:
                 group.create_task(self._probe(session, url))
-                group.create_task(self._read(session, url))
+                group.create_task(self._read(session, url, ended))
+            try:
+                await ended.wait()
+            finally:
+                ended.set()
 
     async def goes_on(self, appends: int = 50, deadline_s: float = 20) -> None:
         """Wait until so many appends begun from now on are acknowledged. Raises TimeoutError."""
@@ -108,8 +113,10 @@ class Load:
         if leader and term:
             self.seen.leaders.setdefault(int(term), (self.seen.now(), leader))
 
-    async def _read(self, session: aiohttp.ClientSession, url: str) -> None:
+    async def _read(self, session: aiohttp.ClientSession, url: str, ended: asyncio.Event) -> None:
         for consistency in itertools.cycle(("linearizable", "local")):
+            if ended.is_set():
+                return  # a cancellation that meets aiohttp's time-out may come as a TimeoutError
             began = self.seen.now()
             try:
                 async with session.get(
