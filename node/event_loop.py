@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import select
 import selectors
+import sys
 from typing import Any, Final
 
 READY_MAX: Final = 32
@@ -17,23 +18,24 @@ READY_MAX: Final = 32
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    if not hasattr(selectors, "EpollSelector"):  # not Linux
+    if sys.platform != "linux":
         return asyncio.new_event_loop()
     return asyncio.SelectorEventLoop(_FewAtATime())
 
 
-class _Epoll:
-    """A wrapper of `select.epoll`, which cannot be subclassed, that returns READY_MAX at most."""
+if sys.platform == "linux":
 
-    def __init__(self) -> None:
-        self._epoll = select.epoll()
+    class _Epoll:
+        """`select.epoll`, which cannot be subclassed, with READY_MAX events at most."""
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._epoll, name)
+        def __init__(self) -> None:
+            self._epoll = select.epoll()
 
-    def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
-        return self._epoll.poll(timeout, min(maxevents, READY_MAX))
+        def __getattr__(self, name: str) -> Any:
+            return getattr(self._epoll, name)
 
+        def poll(self, timeout: float, maxevents: int) -> list[tuple[int, int]]:
+            return self._epoll.poll(timeout, min(maxevents, READY_MAX))
 
-class _FewAtATime(selectors.EpollSelector):
-    _selector_cls = _Epoll
+    class _FewAtATime(selectors.EpollSelector):
+        _selector_cls = _Epoll
