@@ -275,7 +275,7 @@ def share_owner(path: str) -> None:
 
 
 def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
-    """Create a folder and its parents like `os.makedirs`, with `share_owner` for each."""
+    """Create a folder and, durably, its parents, with `share_owner` for each."""
     missing, above = list[str](), os.path.abspath(path)
     while not os.path.isdir(above):
         missing.append(above)
@@ -283,6 +283,8 @@ def make_folders(path: str, mode: int = _FOLDER_MODE) -> None:
     os.makedirs(path, mode, exist_ok=True)
     for made in reversed(missing):
         share_owner(made)
+    for parent in missing[1:]:  # callers sync the name of `path` alone
+        OS_FILES.sync_folder(os.path.dirname(parent))
 
 
 def take_lock(path: str, flags: int, operation: int) -> Lock:

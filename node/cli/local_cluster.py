@@ -122,9 +122,10 @@ def node_arguments(place: NodePlace, places: Sequence[NodePlace]) -> list[str]:
 
 
 def open_log(place: NodePlace) -> BinaryIO:
-    from ...storage.filesystem import make_folders, share_owner  # takes time that nodes start in
+    from ...storage.filesystem import OS_FILES, make_folders, share_owner  # slow to import
 
     make_folders(place.folder, 0o777)
+    OS_FILES.sync_folder(os.path.dirname(os.path.abspath(place.folder)))
     log = open(place.log_path, "ab")  # noqa: SIM115  # the node has it
     share_owner(place.log_path)
     return log

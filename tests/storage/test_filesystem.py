@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from cute_logger.storage import filesystem
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.filesystem import OS_FILES
 
@@ -130,3 +131,13 @@ def test_a_lock_excludes_others_until_it_is_closed(tmp_path: Path) -> None:
 def test_the_disk_of_a_folder_has_room(tmp_path: Path) -> None:
     path = str(tmp_path)
     assert 0 < OS_FILES.free_bytes(path) <= OS_FILES.disk_bytes(path)
+
+
+def test_folders_made_on_the_way_are_durable(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a power loss takes a new data folder, with all that was fsynced inside of it."""
+    synced = set()
+    monkeypatch.setattr(filesystem, "_sync_names", lambda fd: synced.add(os.fstat(fd).st_ino))
+    OS_FILES.make_folder(str(tmp_path / "new" / "deep" / "data"))
+    assert synced == {each.stat().st_ino for each in (tmp_path, tmp_path / "new")}

@@ -116,7 +116,9 @@ class Folder:
     def write(self, name: str, data: bytes) -> None:
         path = str(self._root / name)
         folder, partial = os.path.dirname(path), f"{path}.{os.getpid()}{PARTIAL_SUFFIX}"
-        OS_FILES.make_folder(folder)
+        if not os.path.isdir(folder):
+            OS_FILES.make_folder(folder)
+            OS_FILES.sync_folder(os.path.dirname(os.path.abspath(folder)))
         try:
             with open(partial, "wb") as file:
                 for start in range(0, len(data), SYNC_BYTES):
