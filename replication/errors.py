@@ -164,6 +164,15 @@ def stream_replaced(name: str, wanted: str | None, found: str) -> StreamReplaced
     )
 
 
+def fenced(producer_id: int, epoch: int) -> ProducerFenced:
+    return ProducerFenced(f"the current epoch of producer {producer_id} is {epoch}", epoch=epoch)
+
+
+def out_of_order(producer_id: int, expected: int) -> OutOfOrderSequence:
+    detail = f"producer {producer_id} has to send sequence {expected} next"
+    return OutOfOrderSequence(detail, expected=expected)
+
+
 def unknown_index(stream: str, name: str) -> UnknownIndex:
     return UnknownIndex(f"stream {stream} has no index {name}", stream=stream, index=name)
 

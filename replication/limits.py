@@ -135,8 +135,8 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "producer_streams": Limit(
         10_000,
         "streams to which producer {producer} appends",
-        "It has to register again for the next one, as our clients do by themselves. Kafka's are"
-        " refused.",
+        "It has to register again for the next one, as our clients do by themselves. Kafka's have"
+        " no limit; below feature level 6 they are refused.",
         "append to them by several producers",
         most_before=1_000,
     ),

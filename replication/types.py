@@ -115,9 +115,9 @@ class OffsetCommit:
     metadata: str = ""
     """Any text, stored and returned with the offset."""
     leader_epoch: int | None = None
-    """Raft term of the record before the offset."""
+    """Leader epoch of the record before the offset (`epochs.py`)."""
     may_be_ahead: bool = False
-    """True to accept an offset beyond the stream's end."""
+    """True to accept an offset beyond the stream's end, or a negative one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -185,9 +185,13 @@ class GroupPosition:
     metadata: str = ""
     """Text that came with the commit; only Kafka's clients send one."""
     leader_epoch: int | None = None
-    """Raft term of the record before `offset`; only Kafka's clients send one."""
+    """Leader epoch of the record before `offset`; only Kafka's clients send one."""
     jobs: JobCounts | None = None
     """Unfinished jobs by state; null if no workers share the stream."""
+    negative_offset: int | None = None
+    """The number that a Kafka client committed in place of an offset, such as -2 for the earliest
+    record; `offset` is null then.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,11 @@ class Topics:
     def config(self, topic: str) -> StreamConfig:
         return self._context.live_replica().reads.stream_config(self.stream_of(topic, 0))
 
+    def leader_epoch(self, stream: str) -> int:
+        """Return the current leader epoch of a partition's stream."""
+        replica = self._context.live_replica()
+        return replica.reads.find(stream).epochs.of(replica.status.term)
+
     def stream_of(self, topic: str, partition: int) -> str:
         """Return the name of a partition's stream, whether or not it exists."""
         if partition < 0 or whole_of(topic) != topic:

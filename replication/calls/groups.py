@@ -14,7 +14,7 @@ from ...storage.batches.codec import CODEC_KAFKA
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
-from ..errors import BatchTooLarge, NotReady
+from ..errors import BatchTooLarge, InvalidRequest, NotReady
 from ..state.commands import (
     AcquireLease,
     AppendBatch,
@@ -113,10 +113,14 @@ class Groups:
         """Commit a group's offset; the same commit twice is as good as once.
 
         Raises UnknownStream, LeaseLost, ConditionFailed (back, under a lease),
-        BeyondHighWatermark.
+        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records).
         """
         command = self._command_of(commit)
         return cast("CommitReceipt", await self._writes.call(command, timeout_s))
+
+    @property
+    def keeps_negative_offsets(self) -> bool:
+        return self._machine.feature_level >= 6
 
     async def acquire_lease(
         self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
@@ -183,6 +187,8 @@ class Groups:
             stream_id = stream_number(commit.stream_id, self._machine.cluster_id)
         elif commit.stream_id is not None:
             self._reads.find(commit.stream, commit.stream_id)
+        if commit.offset < 0 and not (commit.may_be_ahead and self.keeps_negative_offsets):
+            raise InvalidRequest(f"offset {commit.offset} is negative", field="offset")
         now_ms = self._writes.wall_ms()
         if commit.metadata or commit.leader_epoch is not None or commit.may_be_ahead:
             check_kafka_level(self._machine)

@@ -17,7 +17,7 @@ from __future__ import annotations
 from typing import cast
 
 from ..engine.engine import Engine
-from ..errors import NotReady, Refused
+from ..errors import NotReady, ProducerExpired, Refused
 from ..state.commands import MarkTransaction, RegisterProducer
 from ..state.producers import TransactionState
 from .writes import Writes, check_kafka_level
@@ -36,7 +36,12 @@ class Producers:
         self._engine = engine
 
     async def register(
-        self, name: str | None, *, held: tuple[int, int] | None = None, timeout_s: float
+        self,
+        name: str | None,
+        *,
+        held: tuple[int, int] | None = None,
+        is_kafka: bool = False,
+        timeout_s: float,
     ) -> tuple[int, int]:
         """Return a producer's id and epoch. A name in use gets its next epoch, fencing the last.
 
@@ -45,8 +50,13 @@ class Producers:
         """
         if held is not None:
             check_kafka_level(self._engine.machine)
-        command = RegisterProducer(name, self._writes.wall_ms(), held)
+        command = RegisterProducer(name, self._writes.wall_ms(), held, is_kafka)
         return cast("tuple[int, int]", await self._writes.call(command, timeout_s))
+
+    def check_name(self, producer_id: int, name: str) -> None:
+        """Raise ProducerExpired if the producer is known, and not by this name."""
+        if self._engine.machine.producers.is_misnamed(producer_id, name):
+            raise ProducerExpired(f"producer {producer_id} is not {name}")
 
     def state(self, producer: tuple[int, int]) -> TransactionState:
         """Return the state of the producer's newest transaction. NotReady after an election."""

@@ -156,6 +156,7 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     machine.producers.next_id += GIVEN_SINCE
     # Every request of a worker takes a lease, but no cluster gives one each µs since 1970.
     machine.groups.skip_leases(GIVEN_SINCE, 1000 * done.timestamp)
+    machine.fork(index, term, done.timestamp)
     machine.apply(index, term, memoryview(encode_commands(_event(machine, done))))
 
 

@@ -81,6 +81,8 @@ class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):
     timestamp: Timestamp
     held: _Holder | None = None
     """Id and epoch that the producer must still hold to get the next. From feature level 5 on."""
+    is_kafka: bool = False
+    """True if a new id is to tell of its cluster. From feature level 6 on."""
 
 
 class InitCluster(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -108,7 +110,8 @@ class AlterStream(msgspec.Struct, frozen=True, array_like=True, tag=7):
 class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
     group: str
     stream: str
-    offset: Number
+    offset: Annotated[int, Meta(ge=-NUMBER_MAX - 1, le=NUMBER_MAX)]
+    """Negative only from Kafka's clients, from feature level 6 on."""
     lease: Number | None
     timestamp: Timestamp
     stream_id: Number | None = None
@@ -116,7 +119,7 @@ class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
     metadata: str = ""
     """The consumer's own text, kept with the offset. From feature level 5 on, as the next two."""
     leader_epoch: _Epoch | None = None
-    """Term of the record before the offset, if the consumer says it."""
+    """Leader epoch of the record before the offset, if the consumer says it."""
     may_be_ahead: bool = False
     """True if the offset may lie beyond the stream's end."""
 

@@ -49,7 +49,7 @@ class GroupWork(FileWork):
         if stream is None:
             return unknown_stream(command.stream)
         self.groups.tick(self._lease_time(command))
-        refusal = stream.refusal_if_not(command.stream_id)
+        refusal = stream.refusal_of_commit(command, term)
         refusal = refusal or self.groups.refusal_of(command, stream.next_offset)
         return refusal or self.groups.commit(command, stream, index, term)
 

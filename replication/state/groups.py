@@ -145,8 +145,9 @@ class GroupTable:
         # A commit without a lease ends an expired one, lest its holder overwrite the offset.
         lease = position.lease if commit.lease is not None else None
         self.jobs.forget(commit.group, commit.stream)
+        offset, negative = (commit.offset, None) if commit.offset >= 0 else (None, commit.offset)
         position = Position(
-            commit.offset, commit.timestamp, lease, commit.metadata, commit.leader_epoch
+            offset, commit.timestamp, lease, commit.metadata, commit.leader_epoch, negative
         )
         self.position_table.put(commit.group, stream.name, position)
         return commit_receipt(commit, stream.next_offset, index, term)
@@ -361,6 +362,8 @@ def describe(
         held,
         index,
         position.metadata,
-        position.leader_epoch,
+        # Some clients commit with the epoch that they were told, which would be refused for ever.
+        None if stream.epochs.is_former(position.leader_epoch or 0) else position.leader_epoch,
         jobs,
+        position.negative_offset,
     )

@@ -55,7 +55,7 @@ from .commands import (
 from .dedupe import Appended
 from .file_work import FileWork
 from .group_work import GroupWork
-from .producers import KAFKA_EPOCH_MAX, TransactionState
+from .producers import KAFKA_EPOCH_MAX, TransactionState, kafka_base
 from .recent import Recent
 from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt
 from .stream import Stream
@@ -98,6 +98,15 @@ class StateMachine(StreamWork):
     def settle(self, index: int, config: Config) -> None:
         """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
         self.members, self.members_index = config, index
+
+    def fork(self, index: int, term: int, timestamp: int) -> None:
+        """Note that another cluster may have gone on from here; `index` is applied next."""
+        if self.feature_level < 6:
+            return
+        self.producers.fork(index)
+        for name, stream in self.streams.items():
+            epoch = self.first_epochs.of(name, timestamp)
+            stream.epochs = stream.epochs.forked(term, epoch, stream.next_offset)
 
     def repeat_of(self, command: Command) -> FirstReceipt | Refused | None:
         """Return the answer to `command` if it repeats or clashes with an earlier one."""
@@ -145,6 +154,8 @@ class StateMachine(StreamWork):
             chain=stream.chain,
             codec=command.codec,
         )
+        if self.feature_level >= 6:
+            stream.epochs = stream.epochs.written(term, batch.base_offset)
         begins_segment = stream.add(batch, at)
         if begins_segment:
             self._drop(stream)
@@ -161,7 +172,7 @@ class StateMachine(StreamWork):
 
     def _transact(self, command: Transact, index: int, term: int) -> TransactionReceipt | Refused:
         self.groups.tick(self._lease_time(command))
-        refusal = Trial(self.streams, self.producers, self.groups).refusal_of(command)
+        refusal = Trial(self.streams, self.producers, self.groups).refusal_of(command, term)
         if refusal is not None:
             return refusal
         appended = [
@@ -199,8 +210,9 @@ class StateMachine(StreamWork):
     ) -> tuple[int, int] | Refused:
         if self.feature_level < 5:
             return self.producers.register(command.name, self.log_time)
+        base = kafka_base(self.cluster_id) if command.is_kafka and self.feature_level >= 6 else 0
         return self.producers.register(
-            command.name, self.log_time, command.held, epoch_max=KAFKA_EPOCH_MAX
+            command.name, self.log_time, command.held, epoch_max=KAFKA_EPOCH_MAX, base=base
         )
 
     def _mark_transaction(self, command: MarkTransaction, index: int, term: int) -> Refused | None:

@@ -31,6 +31,8 @@ class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     metadata: str = ""
     """The text that came with the commit, as did `leader_epoch`."""
     leader_epoch: int | None = None
+    negative_offset: int | None = None
+    """A negative number that a Kafka client committed; to all other clients it is no offset."""
 
 
 Row: TypeAlias = tuple[str, str, Position]
@@ -153,7 +155,7 @@ class PositionTable:
             self._counts[group] = self._counts.get(group, 0) + 1
         found.by_group[group] = position
         found.lowest.note(group, position.offset)
-        if position.offset is None:
+        if position.offset is None and position.negative_offset is None:
             self._uncommitted[group, stream] = None
         elif self._uncommitted:
             self._uncommitted.pop((group, stream), None)

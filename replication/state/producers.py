@@ -4,6 +4,11 @@ Our own clients number their batches in a stream, Kafka's their records: from 0 
 behind 2**31 - 1. A Kafka producer without a name takes the next epoch by itself when it has lost
 count, in one stream earlier than in another, and counts from 0 again there.
 
+Kafka's producers do not notice that they speak to another cluster, so from feature level 6 on their
+ids differ from cluster to cluster. Where this table cannot know a producer's count, because it
+never met or forgot the producer, a stream was deleted, or the data was restored, it takes the
+producer's word for it. Elsewhere a gap means that a batch was refused, and nothing may overtake it.
+
 A producer with a name may put its appends and commits into transactions. The leader holds them
 until they are committed together (`Transact`); this table has the newest one's state, so that the
 next leader knows one that was lost from one that is done.
@@ -17,14 +22,15 @@ from enum import IntEnum
 from typing import Final, TypeAlias
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from ..errors import (
     IdempotencyConflict,
-    OutOfOrderSequence,
     ProducerExpired,
-    ProducerFenced,
     Refused,
     TransactionEnded,
+    fenced,
+    out_of_order,
 )
 from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
@@ -39,6 +45,8 @@ IMPLICIT_ID_LEAD: Final = 1_000_000
 """Distance ahead of the counter within which a producer may choose its own id."""
 KAFKA_SEQUENCES: Final = 2**31
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
+KAFKA_IDS: Final = 2**51
+"""The lowest id that tells of its cluster. All stay below 2**53, which JSON keeps exactly."""
 
 Sent: TypeAlias = tuple[tuple[int, Appended], ...]
 """Sequences and receipts of the newest batches for one stream, the oldest first."""
@@ -65,7 +73,15 @@ _IMPOSSIBLE: Final = frozenset(
 class Producer:
     """One idempotent producer: its epoch, and the newest batches it sent to each stream."""
 
-    __slots__ = ("epoch", "is_renewed", "last_seen", "name", "streams", "transaction")
+    __slots__ = (
+        "epoch",
+        "gaps_before",
+        "is_renewed",
+        "last_seen",
+        "name",
+        "streams",
+        "transaction",
+    )
 
     def __init__(self, epoch: int, name: str | None, last_seen: int) -> None:
         self.epoch = epoch
@@ -75,6 +91,8 @@ class Producer:
         self.transaction = TransactionState.NONE
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the one before."""
+        self.gaps_before = 0
+        """Raft index before which batches may be missing here; 1 if only whole streams may be."""
 
     def next_sequence(self, stream_id: int) -> int:
         sent = self.streams.get(stream_id)
@@ -106,9 +124,13 @@ class ProducerTable:
         return next((each.last_seen for each in self._producers.values()), 0)
 
     def widest(self) -> tuple[int, int]:
-        """Return the largest number of streams of one producer, and that producer's id."""
-        counts = ((len(each.streams), number) for number, each in self._producers.items())
-        return max(counts, default=(0, 0))
+        """Return the most streams of one producer that has a limit of them, and its id."""
+        limited = (each for each in self._producers.items() if each[0] < KAFKA_IDS)
+        return max(((len(each.streams), number) for number, each in limited), default=(0, 0))
+
+    def is_misnamed(self, producer_id: int, name: str) -> bool:
+        producer = self._producers.get(producer_id)
+        return producer is not None and producer.name != name
 
     def register(
         self,
@@ -116,9 +138,10 @@ class ProducerTable:
         log_time: int,
         held: tuple[int, int] | None = None,
         epoch_max: int = 2**32 - 1,
+        base: int = 0,
     ) -> tuple[int, int] | Refused:
         """Return a new producer's id and epoch. A name in use keeps its id and gets the next epoch,
-        fencing the last; after `epoch_max` it gets another id.
+        fencing the last; after `epoch_max` it gets another id. New ids count from `base`.
 
         With `held`, the next epoch is given only if that id and epoch are still the current ones.
         """
@@ -129,8 +152,10 @@ class ProducerTable:
             if held == (known, producer.epoch - 1) and producer.is_renewed:
                 return known, producer.epoch
             if held not in (None, (known, producer.epoch)):
-                return _fenced(known, producer.epoch)
-            if producer.epoch < epoch_max:
+                return fenced(known, producer.epoch)
+            # The cluster from before a restore may have given the next epoch of its id already.
+            is_foreign = base and known >= KAFKA_IDS and not base <= known < base + self.next_id
+            if producer.epoch < epoch_max and not (is_foreign and held is None):
                 producer.epoch += 1
                 producer.is_renewed = held is not None
                 producer.transaction = TransactionState.NONE
@@ -139,12 +164,14 @@ class ProducerTable:
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
             self.pair_count -= len(self._producers.pop(known).streams)
-        producer_id = self.next_id
+        while base + self.next_id in self._producers:  # a client came with this id of its own
+            self.next_id += 1
+        producer_id = base + self.next_id
+        self.next_id += 1
         self._add(producer_id, Producer(0, name, log_time))
         return producer_id, 0
 
     def _add(self, producer_id: int, producer: Producer) -> None:
-        self.next_id = max(self.next_id, producer_id + 1)
         self._producers[producer_id] = producer
         if producer.name is not None:
             self._ids_by_name[producer.name] = producer_id
@@ -178,35 +205,36 @@ class ProducerTable:
         if producer is None:
             return self._check_unknown(producer_id, sequence)
         if epoch != producer.epoch:
-            return _fenced(producer_id, producer.epoch)
+            return fenced(producer_id, producer.epoch)
         if producer.is_full(stream_id, self.feature_level):
-            return _too_many_streams(producer_id)
+            return ProducerExpired(f"producer {producer_id} has appended to too many streams")
         expected = producer.next_sequence(stream_id)
         if sequence == expected:
             return None
         for sent, appended in producer.streams.get(stream_id, ()):
             if sent == sequence:
                 return self._check_same(appended, digest, sequence)
-        return _out_of_order(producer_id, expected)
+        return out_of_order(producer_id, expected)
 
     def kafka_repeat(
         self, stamp: tuple[int, int, int], stream_id: int, count: int
     ) -> Appended | Refused | None:
         """Do what `repeat` does, by Kafka's rule: a batch of as many records is the same one.
 
-        Kafka's clients do not register again: with too many streams they are told that it is over.
+        Below feature level 6 a producer has a limit of streams, and no count is taken on trust.
         """
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
             # Told that it was forgotten, a producer begins its next epoch.
-            return None if epoch and not sequence else self._check_unknown(producer_id, sequence)
-        if producer.is_full(stream_id, self.feature_level):
+            is_taken = self.feature_level >= 6 or (epoch and not sequence)
+            return None if is_taken else self._check_unknown(producer_id, sequence)
+        if self.feature_level < 6 and producer.is_full(stream_id, self.feature_level):
             return refusal("producer_streams", self.feature_level, {"producer": str(producer_id)})
         sent, expected = producer.streams.get(stream_id, ()), 0
         current = max(producer.epoch, sent[-1][1].epoch if sent else 0)
         if epoch < current:
-            return _fenced(producer_id, current)
+            return fenced(producer_id, current)
         if sent and sent[-1][1].epoch == epoch:
             expected = (sent[-1][0] + sent[-1][1].count) % KAFKA_SEQUENCES
         if sequence == expected:
@@ -214,7 +242,11 @@ class ProducerTable:
         for first, appended in sent:
             if (first, appended.epoch, appended.count) == (sequence, epoch, count):
                 return appended
-        return _out_of_order(producer_id, expected)
+        if producer.gaps_before > (sent[-1][1].index if sent else 0):
+            is_ahead = (sequence - expected) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2
+            if is_ahead or not expected:
+                return None
+        return out_of_order(producer_id, expected)
 
     def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
         """Let an id that nobody was given begin; refuse a forgotten one, which may repeat."""
@@ -238,6 +270,9 @@ class ProducerTable:
         producer = self._producers.get(producer_id)
         if producer is None:
             producer = Producer(epoch, None, log_time)
+            producer.gaps_before = int(self.feature_level >= 6)
+            if self.feature_level < 6 or producer_id < self.next_id + IMPLICIT_ID_LEAD:
+                self.next_id = max(self.next_id, producer_id + 1)
             self._add(producer_id, producer)
         sent = producer.streams.get(stream_id, ())
         producer.streams[stream_id] = (*sent, (sequence, appended))[-WINDOW_BATCHES:]
@@ -253,7 +288,7 @@ class ProducerTable:
         if producer is None:
             return ProducerExpired(f"producer {holder[0]} is not known, or not any more")
         if producer.epoch != holder[1]:
-            return _fenced(holder[0], producer.epoch)
+            return fenced(holder[0], producer.epoch)
         return producer.transaction
 
     def refusal_of_end(self, holder: tuple[int, int]) -> Refused | None:
@@ -286,7 +321,17 @@ class ProducerTable:
 
     def forget_stream(self, stream_id: int) -> None:
         for producer in self._producers.values():
-            self.pair_count -= producer.streams.pop(stream_id, None) is not None
+            if producer.streams.pop(stream_id, None) is not None:
+                self.pair_count -= 1
+                if self.feature_level >= 6:  # it counts on in the next stream of that name
+                    producer.gaps_before = max(producer.gaps_before, 1)
+
+    def fork(self, index: int) -> None:
+        """Note that Kafka's producers may have sent more than came before Raft index `index`."""
+        for producer in self._producers.values():
+            producer.gaps_before = index
+            if producer.name is not None:  # it may be in a later transaction, which must abort
+                producer.transaction = TransactionState.OPEN
 
     def dump(self) -> Copy:
         """Copy all producers quickly, for `producer_rows`."""
@@ -300,6 +345,7 @@ class ProducerTable:
                     [],
                     producer.transaction,
                     producer.is_renewed,
+                    producer.gaps_before,
                 ),
                 producer.streams.copy(),
             )
@@ -311,6 +357,7 @@ class ProducerTable:
         for row in rows:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
+            producer.gaps_before = row.gaps_before
             producer.streams = dict(row.streams)
             self.pair_count += len(producer.streams)
             self._producers[row.id] = producer
@@ -328,6 +375,7 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     streams: list[tuple[int, Sent]]
     transaction: TransactionState = TransactionState.NONE
     is_renewed: bool = False
+    gaps_before: int = 0
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]
@@ -340,14 +388,6 @@ def producer_rows(dumped: Copy) -> Iterator[ProducerRow]:
         yield msgspec.structs.replace(row, streams=list(streams.items()))
 
 
-def _fenced(producer_id: int, epoch: int) -> ProducerFenced:
-    return ProducerFenced(f"the current epoch of producer {producer_id} is {epoch}", epoch=epoch)
-
-
-def _out_of_order(producer_id: int, expected: int) -> OutOfOrderSequence:
-    detail = f"producer {producer_id} has to send sequence {expected} next"
-    return OutOfOrderSequence(detail, expected=expected)
-
-
-def _too_many_streams(producer_id: int) -> ProducerExpired:
-    return ProducerExpired(f"producer {producer_id} has appended to too many streams")
+def kafka_base(cluster_id: str | None) -> int:
+    """Return the number from which a cluster counts the ids of Kafka's producers."""
+    return KAFKA_IDS + xxh3_64_intdigest(str(cluster_id).encode()) % KAFKA_IDS

@@ -18,9 +18,8 @@ import msgspec
 from ...storage.batches.batch import CHAIN_START
 from ...storage.errors import StorageError
 from ...storage.log.log import LogState
-from ...storage.log.state import Compacted
 from ...storage.numbers import Number
-from ...storage.segments.names import SegmentName
+from ..epochs import Epochs, FirstEpochs
 from ..levels import FIRST_LEVEL, Level
 from ..raft.members import Config
 from .commands import CompactedRun, Timestamp
@@ -32,7 +31,7 @@ from .machine import StateMachine
 from .positions import Row as GroupRow
 from .positions import rows_of
 from .producers import ProducerRow, producer_rows
-from .segment_table import SegmentRow, Segments
+from .segment_table import SegmentRow, Segments, files_match, undone
 from .stream import Stream
 from .tokens import Token
 from .transactions import Row as TransactionRow
@@ -58,6 +57,7 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, tag=1):
     next_producer_id: Number
     members: Config | None = None
     members_index: Number = 0
+    first_epochs: FirstEpochs = msgspec.field(default_factory=FirstEpochs)
 
 
 class LevelRow(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -86,6 +86,7 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     compactions: list[CompactedRun] = []
     """Runs that `segments` shows already, and that the files have yet to undergo."""
     first_config: dict[str, int | str | bool] | None = None
+    epochs: Epochs = Epochs()
 
 
 class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -149,6 +150,7 @@ class Snapshot:
             machine.producers.next_id,
             machine.members,
             machine.members_index,
+            machine.first_epochs.copy(),
         )
         self._level = machine.feature_level
         runs = defaultdict[int, list[CompactedRun]](list)
@@ -180,7 +182,7 @@ class Snapshot:
             yield _encoder.encode(LevelRow(self._level))
         for row in self._streams:
             log = logs[row.id]
-            left = _undone(row.compactions, log)
+            left = undone(row.compactions, log)
             row = msgspec.structs.replace(row, log=log.to_list(), compactions=left)
             assert _is_of(row, log), f"the files are not cut as apply decided: {row}"
             yield _encoder.encode(row)
@@ -222,6 +224,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             machine.cluster_id = section.cluster_id
             machine.next_stream_id = section.next_stream_id
             machine.members, machine.members_index = section.members, section.members_index
+            machine.first_epochs = section.first_epochs
             next_producer_id = section.next_producer_id
         elif isinstance(section, LevelRow):
             machine.set_feature_level(section.level)
@@ -321,43 +324,9 @@ def _log_state(row: StreamRow) -> LogState:
     return state
 
 
-def _undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
-    """Return the runs whose inputs are among the files, or are made by an earlier run."""
-    names, undone = set(state.names()), []
-    for run in runs:
-        if run.inputs[0] in names:
-            undone.append(run)
-            names.add(SegmentName(run.base_offset, run.generation))
-    return undone
-
-
 def _is_of(row: StreamRow, state: LogState) -> bool:
-    """Return whether the files match the segments, once the pending runs are done.
-
-    Trimmed segments may still be in the list of files: a compaction needed them.
-    """
-    sizes = (size for _, size in state.segments)
-    files = list(zip(state.names(), sizes, strict=True))
-    seams = {(each.base_offset, each.generation): each for each in state.compacted}
-    for run in row.compactions:
-        names = [name for name, _ in files]
-        first = names.index(run.inputs[0]) if run.inputs[0] in names else len(names)
-        if names[first : first + len(run.inputs)] != run.inputs:
-            return False
-        name = SegmentName(run.base_offset, run.generation)
-        files[first : first + len(run.inputs)] = [(name, run.size_bytes)]
-        seams[name] = Compacted(*name, run.digest, run.bridge)
-    surplus = len(files) - len(row.segments)
-    kept = files[max(0, surplus) :]
-    kept_from = kept[0][0].base_offset if kept else row.next_offset
-    if [(each.name, each.size_bytes) for each in row.segments] != kept:
-        return False
-    if surplus > 0 and kept_from > row.log_start_offset:
-        return False
-    known = [seams.get(name) for name, _ in kept if name.generation]
-    return known == [
-        Compacted(*each.name, each.digest, each.bridge) for each in row.segments if each.generation
-    ]
+    offsets = range(row.log_start_offset, row.next_offset)
+    return files_match(state, row.compactions, row.segments, offsets)
 
 
 def _stream_row(stream: Stream, runs: list[CompactedRun]) -> StreamRow:
@@ -375,6 +344,7 @@ def _stream_row(stream: Stream, runs: list[CompactedRun]) -> StreamRow:
         cleanings=stream.cleanings.copy(),
         compactions=runs,
         first_config=stream.first_config,
+        epochs=stream.epochs,
     )
 
 
@@ -389,6 +359,7 @@ def _stream(row: StreamRow, cluster_id: str | None) -> Stream:
     stream.cleaned_until = row.cleaned_until
     stream.cleanings = row.cleanings.copy()
     stream.first_config = row.first_config
+    stream.epochs = row.epochs
     return stream
 
 

@@ -16,6 +16,7 @@ import msgspec
 from msgspec.structs import replace
 
 from ...storage.batches.batch import Batch
+from ...storage.log.state import Compacted, LogState
 from ...storage.segments.names import SegmentName
 from ...storage.segments.offset_index import POSITION_MAX, RELATIVE_OFFSET_MAX
 from .commands import CompactedRun
@@ -199,3 +200,43 @@ class Segments:
 
 def _base_offset(row: SegmentRow) -> int:
     return row.base_offset
+
+
+def undone(runs: list[CompactedRun], state: LogState) -> list[CompactedRun]:
+    """Return the runs whose inputs are among the files, or are made by an earlier run."""
+    names, left = set(state.names()), []
+    for run in runs:
+        if run.inputs[0] in names:
+            left.append(run)
+            names.add(run.name)
+    return left
+
+
+def files_match(
+    state: LogState, runs: list[CompactedRun], segments: list[SegmentRow], offsets: range
+) -> bool:
+    """Return whether the files match the segments of a stream's `offsets`, once `runs` are done.
+
+    Trimmed segments may still be in the list of files: a compaction needed them.
+    """
+    sizes = (size for _, size in state.segments)
+    files = list(zip(state.names(), sizes, strict=True))
+    seams = {(each.base_offset, each.generation): each for each in state.compacted}
+    for run in runs:
+        names = [name for name, _ in files]
+        first = names.index(run.inputs[0]) if run.inputs[0] in names else len(names)
+        if names[first : first + len(run.inputs)] != run.inputs:
+            return False
+        files[first : first + len(run.inputs)] = [(run.name, run.size_bytes)]
+        seams[run.name] = Compacted(*run.name, run.digest, run.bridge)
+    surplus = len(files) - len(segments)
+    kept = files[max(0, surplus) :]
+    kept_from = kept[0][0].base_offset if kept else offsets.stop
+    if [(each.name, each.size_bytes) for each in segments] != kept:
+        return False
+    if surplus > 0 and kept_from > offsets.start:
+        return False
+    known = [seams.get(name) for name, _ in kept if name.generation]
+    return known == [
+        Compacted(*each.name, each.digest, each.bridge) for each in segments if each.generation
+    ]

@@ -7,17 +7,19 @@ from collections.abc import Mapping
 
 from ...storage.batches.batch import CHAIN_START, Batch
 from ...storage.log.log import LogConfig
+from ..epochs import Epochs
 from ..errors import (
     ConditionFailed,
     InvalidRequest,
     RecordTooLarge,
     Refused,
+    StreamReplaced,
     stream_replaced,
 )
 from ..limits import LIMITS
 from ..types import StreamConfig, StreamInfo
 from . import settings as policy
-from .commands import AppendBatch
+from .commands import AppendBatch, CommitOffset
 from .dedupe import KeyTable
 from .index_definitions import IndexDefinition
 from .segment_table import Segments
@@ -47,6 +49,7 @@ class Stream:
         """The high watermark: everything applied is committed."""
         self.last_timestamp: int | None = None
         self.chain = CHAIN_START
+        self.epochs = Epochs()
         self.segments = Segments()
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
@@ -104,6 +107,14 @@ class Stream:
             return None
         wanted = identity_of(self._cluster_id, stream_id)
         return stream_replaced(self.name, wanted, self.identity)
+
+    def refusal_of_commit(self, commit: CommitOffset, term: int) -> Refused | None:
+        """Return the refusal of a position that was reached in other records than this stream's."""
+        epoch, offset = commit.leader_epoch, commit.offset
+        if epoch is not None and self.epochs.is_foreign(epoch, offset, term, self.log_start_offset):
+            detail = f"stream {self.name} never reached offset {offset} in leader epoch {epoch}"
+            return StreamReplaced(detail, stream=self.name, id=self.identity)
+        return self.refusal_if_not(commit.stream_id)
 
     def _dedupe_bounds(self) -> tuple[int, int]:
         return (

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..epochs import Epochs, FirstEpochs, Start
 from ..errors import (
     BeyondHighWatermark,
     InvalidRequest,
@@ -38,6 +39,7 @@ class StreamWork(GroupWork):
         super().__init__(recent, unwritten_bytes_max)
         self.cluster_id: str | None = None
         self.next_stream_id = 1
+        self.first_epochs = FirstEpochs()
         self.next_index_id = 1
         self.index_changes = 0
         """Counter that rises whenever a secondary index or a stream comes or goes."""
@@ -57,11 +59,15 @@ class StreamWork(GroupWork):
                 f"stream {command.name} exists with another {what}", stream=command.name
             )
         for number in range(command.partitions or 1):
-            self._begin(partition_name(command.name, number), command.config)
+            self._begin(
+                partition_name(command.name, number), command.config, term, command.timestamp
+            )
         return describe(self.streams[command.name]), True
 
-    def _begin(self, name: str, config: StreamConfig) -> None:
+    def _begin(self, name: str, config: StreamConfig, term: int, timestamp: int) -> None:
         stream = Stream(self.next_stream_id, name, config, self.cluster_id)
+        if self.feature_level >= 6:
+            stream.epochs = Epochs((Start(term, self.first_epochs.of(name, timestamp), 0),))
         self.next_stream_id += 1
         self.streams[name] = stream
         self.created.append(stream)
@@ -75,8 +81,9 @@ class StreamWork(GroupWork):
         if command.partitions < len(names):
             detail = f"stream {command.name} has {len(names)} partitions, and keeps them"
             return InvalidRequest(detail, field="partitions")
+        config = self.streams[command.name].config
         for number in range(len(names), command.partitions):
-            self._begin(partition_name(command.name, number), self.streams[command.name].config)
+            self._begin(partition_name(command.name, number), config, term, command.timestamp)
         return command.partitions
 
     def _delete_stream(self, command: DeleteStream, index: int, term: int) -> Refused | None:
@@ -89,6 +96,8 @@ class StreamWork(GroupWork):
             return StreamImmutable(f"stream {command.name} is immutable: it is never deleted")
         for name in partitions_of(self.streams, command.name):
             stream = self.streams.pop(name)
+            if self.feature_level >= 6:
+                self.first_epochs.note_deleted(name, stream.epochs.of(term), command.timestamp)
             self.producers.forget_stream(stream.id)
             self.groups.forget_stream(stream.name)
             self._forget_files(stream)

@@ -146,7 +146,7 @@ class Trial:
         self._sequences: dict[tuple[int, int, int], int] = {}
         """Sequence of the newest batch by producer, epoch and stream."""
 
-    def refusal_of(self, command: Transact) -> Refused | None:
+    def refusal_of(self, command: Transact, term: int) -> Refused | None:
         """Return the refusal of the whole, if any; `part` and `part_index` name the culprit."""
         if command.producer is not None:
             refusal = self._producers.refusal_of_end(command.producer)
@@ -160,7 +160,7 @@ class Trial:
             stream = self._streams.get(commit.stream)
             if stream is None:
                 return blame(unknown_stream(commit.stream), "commits", at)
-            refusal = stream.refusal_if_not(commit.stream_id)
+            refusal = stream.refusal_of_commit(commit, term)
             refusal = refusal or self._groups.refusal_of(commit, self._next_offset(stream))
             if refusal is not None:
                 return blame(refusal, "commits", at)

@@ -3,7 +3,7 @@
     byte  size  field, big-endian
        0     8  base offset         as stored: relative to that of the enclosing native batch
        8     4  length              bytes behind this field
-      12     4  leader epoch        readers get the Raft term
+      12     4  leader epoch        set for each reader
       16     1  magic               2
       17     4  crc                 CRC-32C of bytes 21 …
       21     2  attributes          bits 0 to 2 compression, 3 time of the broker, 4 transactional,

@@ -23,14 +23,15 @@ _PLACE: Final = struct.Struct(">qii")
 _EPOCH_MASK: Final = 2**31 - 1
 
 
-def kafka_parts(batch: Batch) -> tuple[Buffer, Buffer]:
+def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, Buffer]:
     """Return the bytes of the batch in Kafka's format, in two parts, for `writelines` or a join.
 
-    Its leader epoch is the Raft term. Raises CorruptBatch as `Batch.rows` does.
+    Its leader epoch is the Raft term unless given. Raises CorruptBatch as `Batch.rows` does.
     """
     body: Buffer = batch.body if batch.codec == CODEC_KAFKA else _made_of(batch)
     inner, length = _KEPT_PLACE.unpack_from(body)
-    place = _PLACE.pack(batch.base_offset + inner, length, batch.term & _EPOCH_MASK)
+    epoch = batch.term & _EPOCH_MASK if leader_epoch is None else leader_epoch
+    place = _PLACE.pack(batch.base_offset + inner, length, epoch)
     return place, memoryview(body)[_PLACE.size :]
 
 

@@ -378,6 +378,10 @@ async def test_a_moment_between_two_backups(
             again = await new.append("orders", "wanted", **once)
             assert (again["duplicate"], again["first_offset"]) == (True, 12)
             assert (await new.append("orders", "next"))["first_offset"] == 13
+            for name, end in (("orders", 13), ("new", 5)):
+                created, fork = new.replica.reads.find(name).epochs.forks
+                assert (created,) == node.replica.reads.find(name).epochs.forks
+                assert (fork.offset, fork.epoch > created.epoch) == (end, True)
 
 
 async def test_streams_that_lack_records_before_the_moment_are_named(

@@ -176,13 +176,14 @@ async def test_a_transaction_is_written_at_once_or_never(orders) -> None:
     await producers.begin(holder, timeout_s=60)
     batch = parse_kafka_batch(kafka_batch(producer=(*holder, 5), is_transactional=True))
     held = kafka_append("orders", batch, {})
-    place = OffsetCommit("g", "orders", 1, metadata="a note", leader_epoch=2)
+    epoch = orders.replica.reads.find("orders").epochs.first
+    place = OffsetCommit("g", "orders", 1, metadata="a note", leader_epoch=epoch)
     await groups.transact(Transaction([held], [place], producer=holder), timeout_s=60)
     assert producers.state(holder) is TransactionState.COMMITTED
     with pytest.raises(TransactionEnded):
         await groups.transact(Transaction([held], [], producer=holder), timeout_s=60)
     (position,) = groups.info("g").streams
-    assert (position.offset, position.metadata, position.leader_epoch) == (1, "a note", 2)
+    assert (position.offset, position.metadata, position.leader_epoch) == (1, "a note", epoch)
     assert orders.replica.reads.stream("orders").high_watermark == 3
     await groups.forget_offset("g", "orders", timeout_s=60)
 

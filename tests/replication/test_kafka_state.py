@@ -28,11 +28,15 @@ from cute_logger.replication.state.commands import (
     RegisterProducer,
     Transact,
 )
-from cute_logger.replication.state.producers import KAFKA_EPOCH_MAX, WINDOW_BATCHES
+from cute_logger.replication.state.producers import (
+    KAFKA_EPOCH_MAX,
+    WINDOW_BATCHES,
+    TransactionState,
+)
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.log.state import LogState
-from support.applied import Applied
+from support.applied import Applied, lower
 from support.kafka_batches import kafka_batch
 
 
@@ -97,11 +101,87 @@ def test_a_producer_takes_its_next_epoch_in_one_stream_earlier_than_in_another(
 
 
 def test_a_forgotten_producer_is_told_so_and_goes_on_with_its_next_epoch(applied: Applied) -> None:
+    applied.machine.set_feature_level(5)
     producer, epoch = register(applied)
     del applied.machine.producers._producers[producer]
     for sequence in (0, 9):
         assert isinstance(send(applied, (producer, epoch, sequence)), ProducerExpired)
     assert send(applied, (producer, epoch + 1, 0)).first_offset == 0
+
+
+def test_an_unknown_producer_begins_anywhere_and_is_held_to_it(applied: Applied) -> None:
+    stranger = 2**63 - 1
+    assert send(applied, (stranger, 0, 40), 2).first_offset == 0
+    assert send(applied, (stranger, 0, 40), 2).duplicate
+    assert isinstance(send(applied, (stranger, 0, 43)), OutOfOrderSequence)
+    assert send(applied, (stranger, 0, 7), stream="t").first_offset == 0
+    assert register(applied) == (1, 0)
+
+
+def test_an_id_that_a_stranger_uses_is_given_to_nobody(applied: Applied) -> None:
+    producer, _ = register(applied, is_kafka=True)
+    send(applied, (producer + 1, 0, 40))
+    assert register(applied, is_kafka=True) == (producer + 2, 0)
+
+
+def test_nothing_overtakes_a_new_producers_first_batch(applied: Applied) -> None:
+    assert isinstance(send(applied, (*register(applied, is_kafka=True), 3)), OutOfOrderSequence)
+
+
+def test_a_producer_counts_on_in_a_stream_made_anew(applied: Applied) -> None:
+    holder = register(applied, is_kafka=True)
+    for stream in ("s", "t"):
+        send(applied, (*holder, 0), 2, stream)
+    applied(DeleteStream("s", 0), CreateStream("s", {}, 0))
+    assert send(applied, (*holder, 2)).first_offset == 0
+    for stream in ("s", "t"):
+        assert isinstance(send(applied, (*holder, 9), stream=stream), OutOfOrderSequence)
+
+
+def test_after_a_fork_a_producer_skips_what_was_lost_once(applied: Applied) -> None:
+    holder = register(applied, is_kafka=True)
+    send(applied, (*holder, 0), 2)
+    applied.machine.fork(applied.machine.applied_index + 1, 2, 0)
+    assert send(applied, (*holder, 0), 2).duplicate
+    assert isinstance(send(applied, (*holder, 1)), OutOfOrderSequence)
+    assert send(applied, (*holder, 50)).first_offset == 2
+    assert isinstance(send(applied, (*holder, 60)), OutOfOrderSequence)
+    assert send(applied, (*holder, 60), stream="t").first_offset == 0
+
+
+def test_after_a_fork_no_transaction_seems_committed_or_goes_on(applied: Applied) -> None:
+    holder = register(applied, "till", is_kafka=True)
+    applied(MarkTransaction(holder, True, 0))
+    commit(applied, holder)
+    applied.machine.fork(applied.machine.applied_index + 1, 2, 0)
+    assert applied.machine.producers.transaction(holder) is not TransactionState.COMMITTED
+    assert isinstance(applied(MarkTransaction(holder, True, 0)), TransactionEnded)
+    assert (
+        applied(MarkTransaction(holder, False, 0), MarkTransaction(holder, True, 0)) == [None] * 2
+    )
+
+
+def test_each_cluster_gives_kafkas_producers_ids_of_its_own(applied: Applied) -> None:
+    """Also to a name that it inherits: the old cluster may have given that id's next epoch."""
+    applied.machine.cluster_id = "old"
+    old, _ = register(applied, "till", is_kafka=True)
+    assert register(applied, "till", is_kafka=True) == (old, 1)
+    applied.machine.cluster_id = "new"
+    assert register(applied, "till", is_kafka=True, held=(old, 1)) == (old, 2)
+    new, _ = register(applied, "till", is_kafka=True)
+    assert 2**32 < abs(new - old) < max(new, old) < 2**53
+    assert isinstance(register(applied, "till", is_kafka=True, held=(old, 2)), ProducerFenced)
+    applied.machine.set_feature_level(5)
+    assert register(applied, is_kafka=True) == (3, 0)
+
+
+def test_kafkas_producers_write_to_any_number_of_streams(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lower(monkeypatch, "producer_streams", 1)
+    holder = register(applied, is_kafka=True)
+    assert [send(applied, (*holder, 0), stream=name).count for name in "st"] == [1, 1]
+    assert applied.machine.producers.widest() == (0, 0), "nobody is warned of a limit"
 
 
 def test_a_name_fences_and_only_its_holder_can_renew_it(applied: Applied) -> None:
@@ -117,6 +197,7 @@ def test_a_name_fences_and_only_its_holder_can_renew_it(applied: Applied) -> Non
 
 
 def test_epochs_fit_kafkas_field(applied: Applied) -> None:
+    applied.machine.set_feature_level(5)
     producer, _ = register(applied, "till")
     applied.machine.producers._producers[producer].epoch = KAFKA_EPOCH_MAX
     assert register(applied, "till") == (producer + 1, 0)
@@ -194,8 +275,12 @@ def test_a_checkpoint_has_all_of_it(applied: Applied) -> None:
     producer = register(applied, "till", held=producer)
     applied(MarkTransaction(producer, True, 0))
     applied(CommitOffset("g", "s", 0, None, 0, None, "a note", 7))
+    applied(CommitOffset("g", "t", -2, None, 0), CreateStream("u", {}, 0), DeleteStream("u", 0))
+    applied.machine.fork(9, 2, 0)
     logs = {stream.id: LogState() for stream in applied.machine.streams.values()}
     restored = Applied()
     restore(Snapshot(applied.machine).sections(logs), restored.machine)
     assert restored.machine.producers.dump() == applied.machine.producers.dump()
     assert restored.machine.groups.dump() == applied.machine.groups.dump()
+    assert restored.machine.first_epochs == applied.machine.first_epochs
+    assert restored.machine.streams["s"].epochs == applied.machine.streams["s"].epochs

@@ -72,6 +72,7 @@ def test_a_producer_with_too_many_streams_is_told_what_helps_it(
     feed.append(b"a", producer=(1, 0, 0))
     feed.append(b"b", producer=(1, 0, 1))
     assert isinstance(feed.append(b"c", stream="t", producer=(1, 0, 0)), ProducerExpired)
+    feed.machine.set_feature_level(5)  # from 6 on Kafka's producers have no such limit
     refused = feed.append(b"c", stream="t", producer=(1, 0, 0), codec=CODEC_KAFKA)
     assert isinstance(refused, LimitReached)
     assert "1 streams to which producer 1 appends" in refused.detail

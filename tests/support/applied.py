@@ -27,12 +27,15 @@ class Applied:
         self.machine = StateMachine(Recent(1 << 20), 1 << 20)
         self.machine.set_feature_level(level)
         self.now = 1_000_000
+        self.term = 1
 
     def __call__(self, *commands: Command) -> Any:
         """The result of one entry; of its only command if it is one."""
         told: list[Command] = [Tick(self.now)] if self.machine.feature_level >= 2 else []
         payload = memoryview(encode_commands([*told, *commands]))
-        results = self.machine.apply(self.machine.applied_index + 1, 1, payload)[len(told) :]
+        results = self.machine.apply(self.machine.applied_index + 1, self.term, payload)[
+            len(told) :
+        ]
         return results[0] if len(commands) == 1 else results
 
     def append(self, *values: bytes, stream: str = "s", **fields: Any) -> Any:

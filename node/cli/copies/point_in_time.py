@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from ....replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from ....replication.engine.recovery import Recovered
+from ....replication.epochs import Epochs
 from ....replication.state.commands import AppendBatch, CreateStream, encode_commands
 from ....replication.state.dedupe import body_digest, kafka_digest
 from ....replication.state.machine import StateMachine
@@ -141,8 +142,11 @@ class PointInTimeRestore:
         """Make a stream that came after the backup, unless there is an older one of that name."""
         name = self._names[number]
         if name not in machine.streams:
-            command = CreateStream(name, self._then.streams[name].config, batch.timestamp)
+            then = self._then.streams[name]
+            command = CreateStream(name, then.config, batch.timestamp)
             machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
+            if machine.feature_level >= 6:  # Kafka's consumers know the records by these epochs
+                machine.streams[name].epochs = Epochs(then.epochs.forks)
         return name
 
 

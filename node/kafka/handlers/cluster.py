@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from typing import Final
 
+from ....replication.partitions import partition_name
 from ...stream_settings import complete_stream_config
 from ..acts import note_creation
 from ..broker import Cluster
@@ -105,9 +106,12 @@ def _described(call: Call, cluster: Cluster, wanted: Values) -> Values:
     partition = {
         "error": LEADER_NOT_AVAILABLE if cluster.leader < 0 else NONE,
         "leader": cluster.leader,
-        "leader_epoch": broker.context.live_replica().status.term,
         "replicas": cluster.voters,
         "in_sync": [voter for voter in cluster.voters if voter in alive],
         "offline": [voter for voter in cluster.voters if voter not in alive],
     }
-    return topic | {"partitions": [partition | {"index": index} for index in range(count)]}
+    epochs = (broker.topics.leader_epoch(partition_name(name, index)) for index in range(count))
+    topic["partitions"] = [
+        partition | {"index": index, "leader_epoch": epoch} for index, epoch in enumerate(epochs)
+    ]
+    return topic

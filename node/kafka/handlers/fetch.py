@@ -6,10 +6,12 @@ A Fetch waits for more records only while no other request waits behind it.
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from typing import Final
 
 from ....common.units import MiB
 from ....replication.errors import BeyondHighWatermark
+from ....replication.state.stream import Stream
 from ....replication.types import ReadResult, StreamInfo
 from ....storage.batches.batch import Batch
 from ....storage.batches.codec import CODEC_KAFKA
@@ -18,7 +20,7 @@ from ....storage.filesystem import Buffer
 from ...requests.admission.turns import PAGE_US
 from ...requests.problems import Problem
 from ..calls import Call
-from ..protocol.errors import refusal_of
+from ..protocol.errors import FENCED_LEADER_EPOCH, Refusal, refusal_of
 from ..protocol.fields import Values
 
 BYTES_MAX: Final = 4 * MiB
@@ -95,14 +97,23 @@ class _Reading:
         return answer
 
     async def _read(self, answer: Values, stream: str, partition: Values) -> None:
+        self._call.broker.check_leading()  # a follower does not know how far it is behind
+        found = self._reads.find(stream)
+        if found.epochs.is_former(partition["leader_epoch"]):
+            # The client then learns the current epoch, and checks its position.
+            raise Refusal(FENCED_LEADER_EPOCH, f"{stream} was made anew, or restored")
         room = min(BYTES_MAX, self._call.fields["bytes_max"]) - self._call.held_bytes
         if self._call.held_bytes and room <= 0:
             answer |= _bounds_of(self._reads.stream(stream))
             return
         bytes_max = max(min(room, partition["bytes_max"]), 0)
-        result = await self._result(stream, partition["offset"], bytes_max)
+        result = await self._result(found, partition["offset"], bytes_max)
         self.ends[stream] = result.high_watermark
-        parts = [part for batch in result.batches for part in await _parts_of(batch)]
+        parts = [
+            part
+            for batch in result.batches
+            for part in await _parts_of(batch, found.epochs.of(batch.term))
+        ]
         answer |= _bounds_of(result)
         size = sum(map(len, parts))
         try:
@@ -113,16 +124,15 @@ class _Reading:
         self._call.held_bytes += size
         answer["records"] = parts
 
-    async def _result(self, stream: str, offset: int, bytes_max: int) -> ReadResult:
-        """Read a stream, on the leader only: a follower does not know how far it is behind."""
-        self._call.broker.check_leading()
+    async def _result(self, stream: Stream, offset: int, bytes_max: int) -> ReadResult:
+        read = partial(self._reads.read, stream.name, offset, stream_id=stream.identity)
         try:
-            return await self._reads.read(stream, offset, bytes_max=bytes_max)
+            return await read(bytes_max=bytes_max)
         except BeyondHighWatermark:
             # A new leader may not have applied yet what its predecessor acknowledged. To say that
             # the offset does not exist would send the reader back to the stream's beginning.
             await self._reads.barrier(timeout_s=_BARRIER_S)
-            return await self._reads.read(stream, offset, bytes_max=bytes_max)
+            return await read(bytes_max=bytes_max)
 
 
 def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
@@ -133,7 +143,7 @@ def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
     }
 
 
-async def _parts_of(batch: Batch) -> tuple[Buffer, Buffer]:
+async def _parts_of(batch: Batch, leader_epoch: int) -> tuple[Buffer, Buffer]:
     if batch.codec == CODEC_KAFKA or batch.count <= _INLINE_RECORDS:
-        return kafka_parts(batch)
-    return await asyncio.to_thread(kafka_parts, batch)
+        return kafka_parts(batch, leader_epoch)
+    return await asyncio.to_thread(kafka_parts, batch, leader_epoch)

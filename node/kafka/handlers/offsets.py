@@ -24,11 +24,14 @@ async def list_offsets(call: Call) -> Values:
 
 
 async def end_of_epoch(call: Call) -> Values:
-    """Answer a consumer's check for truncation after a failover: committed records always stay."""
+    """Tell a consumer where an epoch ended: what it has read beyond that is gone."""
 
     async def end_of(call: Call, stream: str, partition: Values) -> Values:
-        end = call.broker.context.live_replica().reads.stream(stream).high_watermark
-        return {"leader_epoch": partition["leader_epoch"], "offset": end}
+        replica = call.broker.context.live_replica()
+        found = replica.reads.find(stream)
+        offsets = range(found.log_start_offset, found.next_offset)
+        end = found.epochs.end_of(partition["leader_epoch"], replica.status.term, offsets)
+        return {} if end is None else {"leader_epoch": end[0], "offset": end[1]}
 
     return {"topics": await each_partition(call, "read", end_of, is_fresh=True)}
 
@@ -82,7 +85,8 @@ async def _why_stale(call: Call) -> Exception | None:
 
 async def _offset_of(call: Call, stream: str, partition: Values) -> Values:
     replica, wanted = call.broker.context.live_replica(), partition["timestamp"]
-    info, epoch = replica.reads.stream(stream), {"leader_epoch": replica.status.term}
+    info = replica.reads.stream(stream)
+    epoch = {"leader_epoch": call.broker.topics.leader_epoch(stream)}
     if wanted == LATEST:
         return epoch | {"offset": info.high_watermark}
     if wanted == EARLIEST:

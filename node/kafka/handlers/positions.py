@@ -53,12 +53,12 @@ async def offset_commit(call: Call) -> Values:
 
 
 async def _committed(call: Call, topic: str, partition: Values) -> int:
-    """Commit one offset; return Kafka's error code. A negative offset clears the position."""
+    """Commit one offset; return Kafka's error code."""
     group, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
         stream = call.broker.topics.stream_of(topic, partition["index"])
         call.check("write", stream=stream)
-        if partition["offset"] < 0:
+        if partition["offset"] < 0 and not groups.keeps_negative_offsets:
             await groups.forget_offset(group, stream, timeout_s=call.timeout_s)
         else:
             commit = commit_of(group, stream, partition)
@@ -151,12 +151,13 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
         return {}
     return {
         split_partition(each.stream): {
-            "offset": each.offset,
+            "offset": each.negative_offset or each.offset,
             "leader_epoch": -1 if each.leader_epoch is None else each.leader_epoch,
             "metadata": each.metadata,
         }
         for each in positions
-        if each.offset is not None and call.caller.may("read", stream=each.stream)
+        if (each.offset is not None or each.negative_offset)
+        and call.caller.may("read", stream=each.stream)
     }
 
 

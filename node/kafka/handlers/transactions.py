@@ -65,7 +65,7 @@ async def init_producer_id(call: Call) -> Values:
         if name is not None and not 0 < len(name) <= PRODUCER_CHARS_MAX:
             raise Refusal(INVALID_REQUEST, f"wanted 1 to {PRODUCER_CHARS_MAX} characters")
         producers = broker.context.live_replica().producers
-        holder = await producers.register(name, held=held, timeout_s=call.timeout_s)
+        holder = await producers.register(name, held=held, is_kafka=True, timeout_s=call.timeout_s)
         if name is not None:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
     except Exception as error:
@@ -87,8 +87,11 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
 
 
 def _holder_of(call: Call) -> Holder:
-    call.caller.check("write", group=call.fields["transactional_id"])
-    return call.fields["producer_id"], call.fields["producer_epoch"]
+    """Return the producer of a request, which must come under the producer's own name."""
+    name, producer_id = call.fields["transactional_id"], call.fields["producer_id"]
+    call.caller.check("write", group=name)
+    call.broker.context.live_replica().producers.check_name(producer_id, name)
+    return producer_id, call.fields["producer_epoch"]
 
 
 async def add_partitions(call: Call) -> Values:

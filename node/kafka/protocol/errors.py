@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from ....replication.errors import ReplicationError
+from ....replication.errors import ReplicationError, StreamReplaced
 from ....storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
 from ...requests.problems import Problem, problem_of
 
@@ -47,6 +47,7 @@ INVALID_TRANSACTION_TIMEOUT: Final = 50
 TRANSACTIONAL_ID_AUTHORIZATION_FAILED: Final = 53
 SASL_AUTHENTICATION_FAILED: Final = 58
 NON_EMPTY_GROUP: Final = 68
+FENCED_LEADER_EPOCH: Final = 74
 MEMBER_ID_REQUIRED: Final = 79
 GROUP_FULL: Final = 81
 FENCED_INSTANCE_ID: Final = 82
@@ -132,6 +133,8 @@ def group_refusal_of(error: Exception, forbidden: int = GROUP_AUTHORIZATION_FAIL
 
     Where another leader may help, it is NOT_COORDINATOR, which makes the client look for it.
     """
+    if isinstance(error, StreamReplaced):  # the consumer gives up its position
+        return Refusal(ILLEGAL_GENERATION, error.detail)
     refusal = refusal_of(error, forbidden)
     if refusal.number in (NOT_LEADER, REQUEST_TIMED_OUT):
         return Refusal(NOT_COORDINATOR, refusal.detail)

@@ -111,6 +111,19 @@ async def test_an_offset_is_committed_as_it_is_given(follower: Any) -> None:
         assert await consumer.committed(place) == 42
 
 
+async def test_a_negative_offset_is_kept_as_it_came(node: Any) -> None:
+    """kafkajs resets a group to the earliest record so. To other clients it is no offset."""
+    await node.create("orders")
+    place = TopicPartition("orders", 0)
+    at = {"bootstrap_servers": address(node), "group_id": "readers"}
+    async with AIOKafkaConsumer(**at, enable_auto_commit=False) as consumer:
+        consumer.assign([place])
+        await consumer.commit({place: -2})
+        assert await consumer.committed(place) == -2
+    told = await node.call("GET", "/v1/groups/readers/streams/orders/offset", status=200)
+    assert (told["offset"], told["negative_offset"]) == (None, -2)
+
+
 async def test_topics_get_as_many_partitions_as_the_node_says(start_node: Any) -> None:
     node = await start_node(kafka_partitions=3)
     async with AIOKafkaProducer(bootstrap_servers=address(node)) as producer:

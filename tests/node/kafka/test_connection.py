@@ -173,8 +173,9 @@ async def test_nothing_that_was_read_is_ever_cut_off(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         await produce(end, b"a", b"b")
-        answer = one((await end.ask("OffsetForLeaderEpoch", **epoch_asked()))["topics"])
-        assert (answer["error"], answer["leader_epoch"], answer["offset"]) == (0, 1, 2)
+        epoch = node.server.broker.topics.leader_epoch("orders")
+        answer = one((await end.ask("OffsetForLeaderEpoch", **epoch_asked(epoch)))["topics"])
+        assert (answer["error"], answer["leader_epoch"], answer["offset"]) == (0, epoch, 2)
 
 
 async def test_the_newest_timestamp_is_a_records_wherever_it_is(node: Any) -> None:
@@ -233,8 +234,8 @@ def test_nodes_have_the_numbers_that_their_names_end_with() -> None:
     assert all(0 <= number < 2**31 for number in mixed.values())
 
 
-def epoch_asked() -> dict[str, Any]:
-    return {"replica": -1, "topics": of("orders", current_epoch=-1, leader_epoch=1)}
+def epoch_asked(epoch: int = 1) -> dict[str, Any]:
+    return {"replica": -1, "topics": of("orders", current_epoch=-1, leader_epoch=epoch)}
 
 
 async def test_who_says_nothing_more_is_cut_off(node: Any, monkeypatch: Any) -> None:

@@ -51,12 +51,15 @@ async def test_who_finds_no_room_is_told_so_and_does_not_ask_again(
             assert one(answer["topics"])["error"] == error
 
 
-async def test_an_offset_below_0_means_none(node: Any) -> None:
+@pytest.mark.parametrize("level", [5, 6])
+async def test_an_offset_below_0_is_kept_from_level_6_on(node: Any, level: int) -> None:
     """kafkajs commits one to begin anew, by hand, or where the records it wants are gone."""
     await node.create("orders")
+    node.replica._engine.level = level
+    node.replica._engine.machine.set_feature_level(level)
     nobody = {"group": "billing", "instance": None, "member": "", "generation": -1}
     async with kafka(node.config.http) as end:
-        for offset, told in ((5, 5), (-2, -1), (-1, -1)):
+        for offset, told in ((5, 5), (-2, -2 if level == 6 else -1), (-1, -1)):
             place = of("orders", offset=offset, leader_epoch=-1, metadata="")
             answer = await end.ask("OffsetCommit", **nobody, topics=place)
             assert one(answer["topics"])["error"] == 0

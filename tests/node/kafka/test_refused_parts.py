@@ -106,6 +106,32 @@ async def test_a_refused_part_makes_the_commit_fail(node: Any, way: str) -> None
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["later"]
 
 
+async def test_a_transaction_is_its_own_producers_alone(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        other = who | {"transactional_id": "another"}
+        for commits in (True, False):
+            assert (await end.ask("EndTxn", **other, commits=commits))["error"] == INVALID_MAPPING
+        assert await commit_offset(end, other) == INVALID_MAPPING
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert await values(node) == ["a"]
+
+
+async def test_a_position_in_an_earlier_topic_makes_the_commit_fail(node: Any) -> None:
+    await node.create("orders")
+    former = node.server.broker.topics.leader_epoch("orders") - 1
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        await commit_offset(end, who, place={"leader_epoch": former})
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+    assert await values(node) == []
+
+
 async def test_who_goes_on_after_a_final_refusal_fills_no_memory(node: Any) -> None:
     await node.create("states", **{"cleanup.policy": "compact"})
     async with kafka(node.config.http) as end:

@@ -1,0 +1,153 @@
+"""Clients that go on while their topic, or their whole cluster, is made anew or restored."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import AsyncIterator, Callable
+from typing import Any
+
+import pytest
+from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
+
+from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.epochs import FirstEpochs
+from support.kafka import kafka, of, one
+
+DEADLINE_S = 60.0
+FENCED_LEADER_EPOCH = 74
+
+
+class Clients:
+    """An idempotent producer and a consumer of `orders`, both of librdkafka."""
+
+    def __init__(self, node: Any) -> None:
+        self._at = {
+            "bootstrap.servers": ":".join(map(str, node.config.http)),
+            "reconnect.backoff.max.ms": 100,
+            "topic.metadata.refresh.interval.ms": 200,
+            "log_level": 0,
+        }
+        self.producer = self.new_producer()
+        group = {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+        self.consumer = Consumer(self._at | group | {"fetch.wait.max.ms": 50})
+
+    def new_producer(self) -> Producer:
+        return Producer(self._at | {"enable.idempotence": True, "linger.ms": 0})
+
+    async def send(self, values: str, producer: Producer | None = None) -> None:
+        """Send each letter in a batch of its own."""
+        producer, errors = self.producer if producer is None else producer, []
+        for value in values:
+            producer.produce("orders", value, callback=lambda error, _: errors.append(error))
+            await asyncio.to_thread(producer.flush, DEADLINE_S)
+        assert errors == [None] * len(values)
+
+    async def read(self, last: str) -> str:
+        """Return the letters up to `last`."""
+        if not self.consumer.assignment():
+            self.consumer.subscribe(["orders"])
+        got = ""
+        async with asyncio.timeout(DEADLINE_S):
+            while not got.endswith(last):
+                message = await asyncio.to_thread(self.consumer.poll, 0.1)
+                if message is not None and not message.error():
+                    got += message.value().decode()
+        return got
+
+
+@pytest.fixture
+async def clients(node: Any) -> AsyncIterator[Clients]:
+    await node.create("orders")
+    clients = Clients(node)
+    yield clients
+    await asyncio.to_thread(clients.consumer.close)
+
+
+async def stored(node: Any) -> str:
+    return "".join(record["value"] for record in (await node.read("orders"))["records"])
+
+
+async def while_away(node: Any, change: Callable[[], object]) -> None:
+    """Stop the node, change its folder, and start it again."""
+    epoch = node.server.broker.topics.leader_epoch("orders")
+    # Epochs go by the clock, which a test's elections outrun.
+    await node.until(lambda: FirstEpochs().of("orders", int(time.time() * 1000)) > epoch)
+    await node.stop()
+    change()
+    node.context = type(node.context)(node.config)
+    await node.recover()
+    await node.lead()
+    await node.start()
+
+
+async def test_a_topic_is_made_anew(node: Any, clients: Clients) -> None:
+    await clients.send("abc")
+    assert await clients.read("c") == "abc"
+    position = clients.consumer.position(clients.consumer.assignment())
+    await node.call("DELETE", "/v1/streams/orders", status=204)
+    await node.create("orders")
+    await node.append("orders", *"defg")
+    with pytest.raises(KafkaException) as refused:
+        await asyncio.to_thread(clients.consumer.commit, offsets=position, asynchronous=False)
+    assert refused.value.args[0].code() == KafkaError.ILLEGAL_GENERATION
+    await clients.send("h")
+    assert (await clients.read("h")).endswith("defgh")
+
+
+async def test_the_cluster_is_made_anew(node: Any, clients: Clients) -> None:
+    await clients.send("abc")
+    assert await clients.read("c") == "abc"
+    await while_away(node, lambda: shutil.rmtree(node.config.data))
+    await node.create("orders")
+    await clients.send("defgh", clients.new_producer())
+    await clients.send("ij")
+    assert await stored(node) == "defghij"
+    assert (await clients.read("j")).endswith("defghij")
+
+
+async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) -> None:
+    data, cluster_id = node.config.data, node.replica.status.cluster_id
+    await clients.send("ab")
+    await while_away(node, lambda: shutil.copytree(data, f"{data}.then"))
+    await clients.send("cde")
+    assert await clients.read("e") == "abcde"
+    await asyncio.to_thread(clients.consumer.commit, asynchronous=False)
+
+    def go_back() -> None:
+        shutil.rmtree(data)
+        shutil.move(f"{data}.then", data)
+        force(data, "n1", node.config.cluster, cluster_id)
+
+    await while_away(node, go_back)
+    await clients.send("fghi")
+    assert await stored(node) == "abfghi"
+    assert (await clients.read("i")).endswith("fghi")
+
+
+async def test_each_answer_has_the_same_epochs(node: Any) -> None:
+    async def read(end: Any, leader_epoch: int) -> dict[str, Any]:
+        place = {"offset": 0, "leader_epoch": leader_epoch, "log_start_offset": -1}
+        whole = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
+        topics = of("orders", **place, bytes_max=1000)
+        told = await end.ask("Fetch", 9, **whole, session=0, topics=topics, forgotten=[])
+        return one(told["topics"])
+
+    await node.create("orders")
+    await node.append("orders", "a", "b")
+    await node.restart()
+    await node.append("orders", "c")
+    async with kafka(node.config.http) as end:
+        first = int.from_bytes((await read(end, -1))["records"][12:16], "big")
+        told = await end.ask("Metadata", 7, topics=[{"name": "orders"}], may_create=False)
+        now = one(told["topics"])["leader_epoch"]
+        asked = {"replica": -1, "isolation": 0, "topics": of("orders", timestamp=-1)}
+        assert one((await end.ask("ListOffsets", **asked))["topics"])["leader_epoch"] == now > first
+        for epoch, offset in ((first - 1, 0), (first, 2), (now, 3), (now + 1, -1)):
+            asked = {"replica": -1, "topics": of("orders", leader_epoch=epoch)}
+            assert (
+                one((await end.ask("OffsetForLeaderEpoch", **asked))["topics"])["offset"] == offset
+            )
+        errors = [(await read(end, epoch))["error"] for epoch in (first - 1, first, now)]
+        assert errors == [FENCED_LEADER_EPOCH, 0, 0]
