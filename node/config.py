@@ -180,7 +180,12 @@ class NodeConfig:
     drain_timeout: int = _setting(
         5_000, duration(0, 60_000), "How long a stopping node waits for requests under way."
     )
-    body_bytes_max: int = _setting(8 * MiB, size(4096, 8 * MiB), "Largest request body.")
+    body_bytes_max: int = _setting(
+        8 * MiB,
+        size(4096, 32 * MiB),
+        "Largest request body. It rises in proportion once a stream's `max.message.bytes` is above"
+        " 4 MiB, up to three quarters of `bodies_bytes_max`.",
+    )
     bodies_bytes_max: int = _setting(
         32 * MiB, size(MiB, 1024 * MiB), "Request bodies held at a time; above it 429."
     )

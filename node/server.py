@@ -22,6 +22,7 @@ from .http.app import App
 from .http.connection import HttpConnection
 from .kafka.broker import Broker
 from .kafka.connection import KafkaConnection
+from .kafka.long_produce import REQUEST_BYTES_MAX
 from .requests.admission.context import Context
 from .requests.admission.slot import ConnectionSlot
 from .requests.problems import invalid
@@ -128,7 +129,7 @@ class _Sniffer(asyncio.Protocol):
         successor: asyncio.Protocol
         if begun.startswith(PREAMBLE_BEGIN):
             successor = FramedConnection(self._context, self._feeds, self._slot)
-        elif begun[0] == 0:  # the high byte of a Kafka request's size; never HTTP or a frame
+        elif begun[0] <= REQUEST_BYTES_MAX >> 24:  # the high byte of a Kafka request's size
             successor = KafkaConnection(self._broker, self._slot)
         else:
             self._context.non_http.discard(self._transport)

@@ -13,6 +13,7 @@ from typing import Final, TypeAlias
 from ..common.units import GiB, KiB, MiB
 from ..replication.state.settings import contradiction
 from ..replication.types import StreamConfig
+from ..storage.batches.batch import BATCH_BYTES_MAX
 from ..storage.batches.codec import CODECS
 from .nearest import unknown
 from .setting_values import Choice, Number, duration, size
@@ -20,8 +21,8 @@ from .setting_values import Choice, Number, duration, size
 Given: TypeAlias = int | float | str | bool
 """A setting's value as decoded from a request's body."""
 
-ENCODED_BYTES_MAX: Final = 4 * MiB
-"""Limit of the packed records of one append, and so of a single record."""
+KAFKA_CODECS: Final[Mapping[str, str]] = {"gzip": "zstd", "snappy": "lz4", "uncompressed": "none"}
+"""Kafka's other values of `compression.type`, each with the nearest codec of native batches."""
 RECORDS_MAX: Final = 10_000
 """Limit of the records in one append."""
 
@@ -182,12 +183,18 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
         duration(0, _EVER),
         "A tombstone is kept for so long after what it deletes has gone.",
     ),
-    "max.message.bytes": StreamSetting(MiB, size(1, ENCODED_BYTES_MAX), "Size of a record."),
+    "max.message.bytes": StreamSetting(
+        MiB,
+        size(1, BATCH_BYTES_MAX),
+        "Size of a record. Above 4 MiB it raises the cluster's limits of an append, a transaction"
+        " and a request body, for good.",
+    ),
     "compression.type": StreamSetting(
         "none",
-        Choice(tuple(CODECS)),
+        Choice((*CODECS, *KAFKA_CODECS)),
         "How appends that arrive uncompressed are kept, where that is smaller. Readers see no"
-        " difference.",
+        " difference. Kafka's names `gzip`, `snappy` and `uncompressed` act as `zstd`, `lz4` and"
+        " `none`.",
     ),
     "dedupe.window.ms": StreamSetting(
         _DAY_MS,

@@ -8,7 +8,7 @@ a name may only rise, also when its stream or its whole cluster is made anew, or
   adds one. That is above the epochs of any earlier cluster with less than an election a second.
 - A restore or a forced recovery is a *fork*: the old cluster may have gone on beyond this data. The
   epochs jump to the clock there, and so pass those that the old cluster gave.
-- A stream made below feature level 6 has the Raft term as its epoch, until a fork.
+- A stream from feature level 5 has the Raft term as its epoch, until a fork.
 """
 
 from __future__ import annotations

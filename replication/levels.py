@@ -15,7 +15,8 @@ every member has introduced itself as one that knows it.
     6   streams remember what their settings were before somebody altered them; CreateIndex says
         whether it replaces an index on something else; workers say which jobs they begin; more jobs
         may be open, and more tokens be made; each stream has its own limit for groups' positions;
-        leader epochs and the ids of Kafka's producers differ from any earlier stream's or cluster's
+        leader epochs and the ids of Kafka's producers differ from those of earlier clusters;
+        negative offsets are kept; records may have 16 MiB
 """
 
 from __future__ import annotations

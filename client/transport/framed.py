@@ -104,12 +104,16 @@ class FramedConnection(asyncio.BufferedProtocol):
 
     # ---- asking
 
+    @property
+    def frame_bytes_max(self) -> int:
+        return self.hello.result().frame_bytes_max
+
     async def append(
         self, head: bytes, batch: bytes, timeout_s: float
     ) -> ReceiptAnswer | ProblemAnswer:
         """Send an append and return its answer. Raises NotSent, NoAnswer, BatchTooLarge."""
         began = monotonic()
-        limit = self.hello.result().frame_bytes_max
+        limit = self.frame_bytes_max
         if frames.append_size(head, batch) > limit:
             detail = f"{len(batch)} bytes of records are more than a node takes at a time, {limit}"
             raise BatchTooLarge(detail, facts={"limit_bytes": limit})

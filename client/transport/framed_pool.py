@@ -115,7 +115,13 @@ class FramedPool:
             timeout_s -= monotonic() - began
             if connection is None:
                 return None
-        answer = await connection.append(append.head(timeout_ms), batch, timeout_s)
+        head = append.head(timeout_ms)
+        if frames.append_size(head, batch) > connection.frame_bytes_max:
+            # The limit rises with streams' settings, and only a new greeting tells of that.
+            connection = await self._greeted(node, timeout_s)
+            if connection is None or not connection.is_of(cluster):
+                return None
+        answer = await connection.append(head, batch, timeout_s)
         return FramedAnswer(node, answer, connection.cluster)
 
     async def opened(
@@ -139,6 +145,10 @@ class FramedPool:
             return connection
         if monotonic() < self._http_only_until.get(node, 0.0):
             return None
+        return await self._greeted(node, timeout_s)
+
+    async def _greeted(self, node: str, timeout_s: float) -> FramedConnection | None:
+        """Open a connection, or wait for the one that is being opened. Raises NotSent."""
         opening = self._opening.get(node)
         if opening is None:
             opening = self._opening[node] = asyncio.create_task(self._open(node))
@@ -183,8 +193,11 @@ class FramedPool:
         finally:
             if connection is not None and not connection.is_usable(monotonic()):
                 await connection.close()
-        if node in self._connections:
-            self._connections[node].abort()
+        if (old := self._connections.get(node)) is not None:
+            if old.is_usable(monotonic()) and old.frame_bytes_max >= connection.frame_bytes_max:
+                connection.abort()
+                return old
+            old.abort()
         self._connections[node] = connection
         return connection
 

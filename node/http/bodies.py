@@ -21,6 +21,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from ..requests.admission.turns import bytes_us
 from ..requests.problems import Problem, invalid
+from ..requests.reads.freshness import before_refusing
 from .request import Request
 from .validation import NOTHING, fault_in_json, refusal
 
@@ -55,14 +56,20 @@ async def read_body(request: Request) -> bytes:
     token has ended meanwhile.
     """
     if request.body is None:
-        _check_headers(request)
+        context, size = request.context, request.content_length or 0
+        limit = context.config.body_bytes_max
+        if size > limit:
+            if context.has_caught_up:
+                await before_refusing(context)  # a stream's new settings may have raised the limit
+            limit = context.body_bytes_max
+        _check_headers(request, size, limit)
         try:
             # A small body came with the head, and needs no timer.
             is_here = request.content.is_eof()
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
             raise invalid("body", "its transfer encoding is broken") from error
-        await request.context.turns.take(request.slot.share, bytes_us(len(request.body)))
+        await context.turns.take(request.slot.share, bytes_us(len(request.body)))
     return request.body
 
 
@@ -72,13 +79,12 @@ def forget_body(request: Request) -> None:
     request.context.bodies.give_back(request.body_bytes_taken)
 
 
-def _check_headers(request: Request) -> None:
+def _check_headers(request: Request, size: int, limit: int) -> None:
     """Refuse what the headers alone show to be wrong, before any of the body is read."""
     headers = request.headers
     if headers.get("Content-Encoding", "identity").lower() != "identity":
         raise invalid("Content-Encoding", "compressed bodies are not taken")
-    limit = request.context.config.body_bytes_max
-    if (request.content_length or 0) > limit:
+    if size > limit:
         raise _too_large(limit)
     if headers.get("Expect", "100-continue").lower() != "100-continue":
         raise invalid("Expect", "100-continue is all that is met here")
@@ -106,7 +112,7 @@ async def _read(request: Request) -> bytes:
     size = 0
     while chunk := await request.content.readany():
         size += len(chunk)
-        if size > limit:
+        if size > limit and size > (limit := context.body_bytes_max):
             raise _too_large(limit)
         context.bodies.take(len(chunk), request.content_length or limit)
         request.body_bytes_taken += len(chunk)

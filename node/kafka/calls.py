@@ -15,7 +15,7 @@ from ..requests.admission.audit import AUDIT
 from ..requests.names import GROUP_NAME
 from ..requests.problems import Problem
 from .broker import Broker
-from .partitions import unknown_id
+from .partitions import NO_ID, unknown_id
 from .protocol.errors import INVALID_GROUP, Refusal
 from .protocol.fields import Values
 
@@ -62,7 +62,8 @@ class Call:
 
         Raises Refusal if no topic has the id, or the caller may not read it.
         """
-        if topic["name"] is not None:
+        # Java's clients send an empty name beside an id.
+        if topic["name"] or (topic["name"] is not None and topic.get("id") in (None, NO_ID)):
             return str(topic["name"])
         name = self.broker.topics.name_of(topic["id"])
         if not self.caller.may("read", stream=name):

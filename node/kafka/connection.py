@@ -4,9 +4,10 @@ Requests are answered in order. As in Kafka, one is handled at a time and the ot
 request behind a Produce begins as soon as its batches are queued.
 
 A client can make the node hold only so much. A request counts against the node's budget for bodies
-from its first bytes until it is answered, and is not read until all of it has room. Requests under
-way are bounded by REQUESTS_MAX. If the client does not read its answers, the node starts nothing
-more, and later closes the connection.
+from its first bytes until it is answered, and is not read until all of it has room. A Produce
+above the limit of bodies counts batch by batch (`long_produce.py`). Requests under way are bounded
+by REQUESTS_MAX. If the client does not read its answers, the node starts nothing more, and later
+closes the connection.
 
 A malformed request ends the connection, and the log says why.
 """
@@ -29,10 +30,11 @@ from ..requests.problems import Problem
 from .broker import Broker
 from .calls import Call, Outcome, address_of
 from .handlers.table import handle
+from .long_produce import REQUEST_BYTES_MAX, LongProduce
 from .protocol.envelope import KIND, SIZE, Request, UnsupportedRequest, answer_to, parse_request
 from .protocol.errors import Refusal
 from .protocol.fields import MalformedRequest, Values
-from .protocol.messages import FETCH, METADATA
+from .protocol.messages import FETCH, MESSAGES, METADATA, SASL_AUTHENTICATE, SASL_HANDSHAKE
 from .received import Received
 
 logger = logging.getLogger(__name__)
@@ -48,10 +50,13 @@ _WAITING_BYTES: Final = 64 * KiB
 class _Answer:
     """A slot in the queue of answers; `parts` is None until the answer is ready."""
 
-    __slots__ = ("began", "held_bytes", "parts", "request", "size")
+    __slots__ = ("began", "held_bytes", "parts", "request", "size", "values", "whole")
 
-    def __init__(self, request: Request, size: int) -> None:
+    def __init__(self, request: Request, size: int, whole: LongProduce | None) -> None:
         self.request = request
+        self.whole = whole
+        """The request of which this one is a part, and which encodes `values` with the others."""
+        self.values: Values | None = None
         self.size = size
         """Bytes of the body budget that the request holds."""
         self.held_bytes = 0
@@ -61,15 +66,19 @@ class _Answer:
 
 
 class KafkaConnection(BinaryConnection):
-    """A connection whose first byte, which it receives again, is 0."""
+    """A connection whose first byte, which it receives again, begins a request's size."""
 
     def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
         super().__init__(broker.context, slot)
         self._broker = broker
         self._secret: str | None = None
         self._received = Received()
-        self._wanted = 0
-        """Size of the request that is arriving; 0 until its size field is read."""
+        self._wanted: int | None = None
+        """Size of the request that is arriving; None until its size field is read."""
+        self._long: LongProduce | None = None
+        """The Produce that is arriving, if it is taken batch by batch."""
+        self._is_token_next = False
+        """Whether the next bytes are a token without a header, as after SaslHandshake 0."""
         self._reserved = 0
         """Bytes of the body budget reserved for the request that is arriving."""
         self._held_bytes = 0
@@ -127,14 +136,10 @@ class KafkaConnection(BinaryConnection):
 
     def _next(self) -> bytes | None:
         """Return the next request once it is whole. Raises MalformedRequest."""
-        if not self._wanted:
-            head = self._received.take(SIZE.size)
-            if head is None:
+        if self._wanted is None:
+            self._wanted = self._next_size()
+            if self._wanted is None:
                 return None
-            (self._wanted,) = SIZE.unpack(head)
-            size_max = HEAD_BYTES_MAX if self._caller is STRANGER else self._size_max
-            if not 0 < self._wanted <= size_max:
-                raise MalformedRequest(f"{self._wanted} bytes; at most {size_max} are taken")
         if not self._reserved:
             try:
                 self._context.bodies.take(self._wanted, self._wanted)
@@ -144,8 +149,25 @@ class KafkaConnection(BinaryConnection):
             self._reserved = self._wanted
         data = self._received.take(self._wanted)
         if data is not None:
-            self._wanted = 0
+            self._wanted = None
         return data
+
+    def _next_size(self) -> int | None:
+        """Return the next request's size once it has arrived. Raises MalformedRequest."""
+        if self._long is None:
+            head = self._received.take(SIZE.size)
+            if head is None:
+                return None
+            size: int = SIZE.unpack(head)[0]
+            is_small = self._caller is STRANGER or self._is_token_next
+            size_max = HEAD_BYTES_MAX if is_small else REQUEST_BYTES_MAX
+            if not 0 < size <= size_max:
+                raise MalformedRequest(f"{size} bytes; at most {size_max} are taken")
+            whole_max = min(self._size_max, self._context.bodies.bytes_max)
+            if size <= whole_max:
+                return size
+            self._long = LongProduce(size, whole_max)
+        return self._long.next_size(self._received)
 
     def _retry_room(self) -> None:
         self._room_wait = None
@@ -153,7 +175,15 @@ class KafkaConnection(BinaryConnection):
 
     def _begin(self, data: bytes) -> None:
         """Parse a request and start its task. Raises MalformedRequest."""
-        answer = _Answer(parse_request(data), self._reserved)
+        whole = self._long
+        if whole is not None:
+            request = whole.request_of(data)
+            self._long = None if whole.is_read else whole
+        elif self._is_token_next:
+            request = Request(MESSAGES[SASL_AUTHENTICATE], 0, 0, "", {"data": data})
+        else:
+            request = parse_request(data)
+        answer = _Answer(request, self._reserved, whole)
         self._reserved = 0
         self._answers.append(answer)
         self._context.begin()
@@ -267,7 +297,12 @@ class KafkaConnection(BinaryConnection):
     def _settle(self, answer: _Answer, values: Values | None) -> None:
         """Encode an answer and schedule a flush; `values` is None if the client wants no answer."""
         request = answer.request
-        answer.parts = [] if values is None else answer_to(request, values)
+        if answer.whole is not None or values is None:
+            answer.parts, answer.values = [], values
+        elif request.message.key in (SASL_HANDSHAKE, SASL_AUTHENTICATE):
+            answer.parts = self._sasl_answer(request, values)
+        else:
+            answer.parts = answer_to(request, values)
         route = ("kafka", request.message.name)
         self._context.traffic.count_answer(route, 200)
         self._context.traffic.time(route, perf_counter() - answer.began)
@@ -275,13 +310,24 @@ class KafkaConnection(BinaryConnection):
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush)
 
+    def _sasl_answer(self, request: Request, values: Values) -> list[Buffer]:
+        """Encode an answer of SASL. A bare token's is empty, or the end of the connection."""
+        was_bare, error = self._is_token_next, values.get("error")
+        is_handshake = request.message.key == SASL_HANDSHAKE
+        self._is_token_next = is_handshake and request.version == 0 and not error
+        if not was_bare:
+            return answer_to(request, values)
+        if error:
+            self._end(values["message"])
+        return [SIZE.pack(0)]
+
     def _flush(self) -> None:
         """Send the ready answers at the head of the queue in one write."""
         self._is_flush_due = False
         parts: list[Buffer] = []
         while self._answers and self._answers[0].parts is not None:
             answer = self._answers.popleft()
-            parts += answer.parts or ()
+            parts += answer.whole.answer(answer.values) if answer.whole else answer.parts or ()
             self._held_bytes += answer.held_bytes
         if parts and not self._is_closing:
             self._transport.writelines(parts)
@@ -318,4 +364,6 @@ class KafkaConnection(BinaryConnection):
         return bool(self._answers)
 
     def _partial_progress(self) -> int:
+        if self._long is not None:
+            return REQUEST_BYTES_MAX + SIZE.size - self._long.left + self._received.size
         return self._received.size + (SIZE.size if self._wanted else 0)

@@ -14,7 +14,6 @@ import asyncio
 from typing import Final, TypeAlias
 
 from ...common.units import MiB
-from ...replication.calls.writes import BODY_BYTES_MAX
 from ...replication.errors import (
     OutOfOrderSequence,
     ProducerExpired,
@@ -173,11 +172,11 @@ class Transactions:
     def _take(self, producer: _Producer, size: int) -> None:
         """Make room for a part of a transaction. Raises Refusal, Problem `throttled`."""
         size += _PART_BYTES
-        if producer.size + size > BODY_BYTES_MAX:
+        if producer.size + size > (limit := self._context.append_bytes_max):
             # Told that a batch is too large, some clients would send it again in parts.
             raise Refusal(
                 POLICY_VIOLATION,
-                f"a transaction of {producer.size + size} bytes; at most {BODY_BYTES_MAX} are kept",
+                f"a transaction of {producer.size + size} bytes; at most {limit} are kept",
             )
         self._budget.take(size)
         producer.size += size

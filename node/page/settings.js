@@ -4,7 +4,7 @@ import { count, size, span } from "./format.js";
 
 export const CHOICES = {
   "cleanup.policy": ["delete", "compact", "compact,delete"],
-  "compression.type": ["none", "zstd", "lz4"],
+  "compression.type": ["none", "zstd", "lz4", "gzip", "snappy", "uncompressed"],
   "durability": ["quorum"],
   "immutable": ["false", "true"],
 };

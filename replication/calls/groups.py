@@ -39,7 +39,7 @@ from ..types import (
     TransactionReceipt,
 )
 from .reads import Reads
-from .writes import BODY_BYTES_MAX, Writes, batch_of, check_kafka_level
+from .writes import Writes, batch_of, check_kafka_level
 
 AT_A_TIME = 2_000
 """Positions handled between two turns of the event loop."""
@@ -154,8 +154,8 @@ class Groups:
         if transaction.jobs:
             check_jobs_level(self._machine)
         body_bytes = sum(len(append.body) for append in transaction.appends)
-        if body_bytes > BODY_BYTES_MAX:
-            raise BatchTooLarge(f"appends of {body_bytes} bytes in all", limit_bytes=BODY_BYTES_MAX)
+        if body_bytes > (limit := self._writes.append_bytes_max):
+            raise BatchTooLarge(f"appends of {body_bytes} bytes in all", limit_bytes=limit)
         if transaction.producer is not None or any(
             append.codec == CODEC_KAFKA for append in transaction.appends
         ):

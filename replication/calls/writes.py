@@ -46,8 +46,6 @@ from .conditions import guard_of
 from .reads import Reads
 from .sizes import too_large
 
-BODY_BYTES_MAX = 4 << 20
-"""Largest body of one append, or of all appends of a transaction."""
 LATE_S = 0.05
 """Period of the check for commands that have timed out."""
 
@@ -76,6 +74,11 @@ class Writes:
     def close(self) -> None:
         """Take no more commands."""
         self._is_closed = True
+
+    @property
+    def append_bytes_max(self) -> int:
+        """Largest body of one append, or of all appends of a transaction; known on any node."""
+        return self._engine.machine.append_bytes_max
 
     async def append(self, append: Append, *, timeout_s: float) -> Receipt:
         """Append one batch, and return once it is durable on a majority and applied here.
@@ -125,8 +128,8 @@ class Writes:
             asyncio.get_running_loop().call_later(LATE_S, self._watch)
 
     def _checked(self, append: Append) -> AppendBatch:
-        if len(append.body) > BODY_BYTES_MAX:
-            raise BatchTooLarge(f"a batch of {len(append.body)} bytes", limit_bytes=BODY_BYTES_MAX)
+        if len(append.body) > (limit := self._engine.machine.append_bytes_max):
+            raise BatchTooLarge(f"a batch of {len(append.body)} bytes", limit_bytes=limit)
         if append.codec == CODEC_KAFKA:
             check_kafka_level(self._engine.machine)
         return batch_of(append, self.wall_ms(), append.idempotency_key)

@@ -250,6 +250,8 @@ class StateMachine(StreamWork):
     def _raise_level(self, command: RaiseLevel, index: int, term: int) -> int:
         if self.feature_level < 2 <= command.level:
             self._begin_log_time(command.timestamp)
+        if self.feature_level < 6 <= command.level:
+            self._raise_streams(command.timestamp)
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level
 

@@ -15,7 +15,7 @@ from typing import Annotated, Any, TypeAlias, TypeVar
 
 import msgspec
 
-from ...storage.batches.batch import CHAIN_START
+from ...storage.batches.batch import BODY_BYTES_MAX, CHAIN_START
 from ...storage.errors import StorageError
 from ...storage.log.log import LogState
 from ...storage.numbers import Number
@@ -32,6 +32,7 @@ from .positions import Row as GroupRow
 from .positions import rows_of
 from .producers import ProducerRow, producer_rows
 from .segment_table import SegmentRow, Segments, files_match, undone
+from .settings import APPEND_BYTES
 from .stream import Stream
 from .tokens import Token
 from .transactions import Row as TransactionRow
@@ -58,6 +59,7 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, tag=1):
     members: Config | None = None
     members_index: Number = 0
     first_epochs: FirstEpochs = msgspec.field(default_factory=FirstEpochs)
+    append_bytes_max: Annotated[int, msgspec.Meta(ge=1, le=BODY_BYTES_MAX)] = APPEND_BYTES
 
 
 class LevelRow(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -151,6 +153,7 @@ class Snapshot:
             machine.members,
             machine.members_index,
             machine.first_epochs.copy(),
+            machine.append_bytes_max,
         )
         self._level = machine.feature_level
         runs = defaultdict[int, list[CompactedRun]](list)
@@ -225,6 +228,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             machine.next_stream_id = section.next_stream_id
             machine.members, machine.members_index = section.members, section.members_index
             machine.first_epochs = section.first_epochs
+            machine.append_bytes_max = section.append_bytes_max
             next_producer_id = section.next_producer_id
         elif isinstance(section, LevelRow):
             machine.set_feature_level(section.level)

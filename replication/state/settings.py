@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
+from ...storage.batches.batch import BODY_BYTES_MAX
 from ..types import StreamConfig
 
 IMMUTABLE: Final = "immutable"
@@ -25,6 +26,9 @@ KEPT: Final = (
     "delete.retention.ms",
 )
 """Settings that an immutable stream keeps."""
+APPEND_BYTES: Final = 4 << 20
+"""Limit of an append's body, and of a transaction's, until a stream takes larger records."""
+_FRAMING_BYTES: Final = 64 << 10
 
 
 def compacts(config: StreamConfig) -> bool:
@@ -37,6 +41,14 @@ def deletes(config: StreamConfig) -> bool:
 
 def is_immutable(config: StreamConfig) -> bool:
     return config.get(IMMUTABLE) is True
+
+
+def append_bytes(config: StreamConfig) -> int:
+    """Return the limit of appends that a stream with these settings needs."""
+    record_bytes = config.get("max.message.bytes")
+    if not isinstance(record_bytes, int) or record_bytes <= APPEND_BYTES:
+        return APPEND_BYTES
+    return min(record_bytes + _FRAMING_BYTES, BODY_BYTES_MAX)
 
 
 def _policies(config: StreamConfig) -> list[str]:

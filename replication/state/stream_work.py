@@ -40,6 +40,8 @@ class StreamWork(GroupWork):
         self.cluster_id: str | None = None
         self.next_stream_id = 1
         self.first_epochs = FirstEpochs()
+        self.append_bytes_max = policy.APPEND_BYTES
+        """Limit of an append or a transaction. It never falls, or a repeat might be refused."""
         self.next_index_id = 1
         self.index_changes = 0
         """Counter that rises whenever a secondary index or a stream comes or goes."""
@@ -68,10 +70,23 @@ class StreamWork(GroupWork):
         stream = Stream(self.next_stream_id, name, config, self.cluster_id)
         if self.feature_level >= 6:
             stream.epochs = Epochs((Start(term, self.first_epochs.of(name, timestamp), 0),))
+            self._make_room(config)
         self.next_stream_id += 1
         self.streams[name] = stream
         self.created.append(stream)
         self.index_changes += 1
+
+    def _raise_streams(self, timestamp: int) -> None:
+        """Give the streams what they lack for feature level 6."""
+        for name, stream in self.streams.items():
+            self._make_room(stream.config)
+            # A new cluster is at level 1 until all its nodes are there. Only at 5 have Kafka's
+            # clients committed epochs, which must stay.
+            if self.feature_level < 5:
+                stream.epochs = Epochs((Start(0, self.first_epochs.of(name, timestamp), 0),))
+
+    def _make_room(self, config: StreamConfig) -> None:
+        self.append_bytes_max = max(self.append_bytes_max, policy.append_bytes(config))
 
     def _add_partitions(self, command: AddPartitions, index: int, term: int) -> int | Refused:
         """Add partitions, and return their number."""
@@ -140,6 +155,8 @@ class StreamWork(GroupWork):
             self.streams[name].alter(
                 command.changes, self.log_time, remembers=self.feature_level >= 6
             )
+        if self.feature_level >= 6:
+            self._make_room(stream.config)
         return describe(stream)
 
     def _create_index(

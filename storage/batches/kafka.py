@@ -259,7 +259,7 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
     if unpack is None:
         raise _Nonsense("codec")
     try:
-        return bytes(unpack(packed, bytes_max))
+        return bytes(unpack(packed, bytes_max - KAFKA_HEADER_SIZE))
     except UnpacksTooLarge:
         raise _Nonsense("too large") from None
     except CorruptBatch:

@@ -14,7 +14,7 @@ from typing import Final
 from ..batches.batch import BODY_BYTES_MAX, Batch, build_batch
 from ..batches.codec import CODEC_KAFKA
 from ..batches.compression import cramjam, lz4, zstd
-from ..batches.kafka import build_kafka_batch, kept_kafka_batch, records_in
+from ..batches.kafka import KAFKA_HEADER_SIZE, build_kafka_batch, kept_kafka_batch, records_in
 from ..filesystem import Buffer
 from .bitmap import WrongBitmap
 
@@ -67,13 +67,16 @@ def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
     if records is None:
         raise WrongBitmap("a part of what cannot be read is to stay")
     kept = b"".join(record for record, stays in zip(records, bitmap, strict=True) if stays)
+    packed, attributes = _PACK[batch.compression](kept), batch.attributes
+    if KAFKA_HEADER_SIZE + len(packed) > BODY_BYTES_MAX:  # what does not shrink grows a little
+        packed, attributes = kept, attributes - batch.compression
     return build_kafka_batch(
-        _PACK[batch.compression](kept),
+        packed,
         count=sum(bitmap),
         last_offset_delta=batch.last_offset_delta,
         base_timestamp=batch.base_timestamp,
         max_timestamp=batch.max_timestamp,
         base_offset=base_offset,
-        attributes=batch.attributes,
+        attributes=attributes,
         producer=(batch.producer_id, batch.producer_epoch, batch.base_sequence),
     )

@@ -21,7 +21,7 @@ _STREAM = "/v1/streams/{stream}"
 _POSITION = "/v1/groups/{group}/streams/{stream}"
 RENAMED = {"id": "stream_id", "lease": "number"}
 """Names that some of the client's classes have in place of the node's."""
-UNTAKEN_OF_POSITION = {"group", "index", "metadata", "leader_epoch"}
+UNTAKEN_OF_POSITION = {"group", "index", "metadata", "leader_epoch", "negative_offset"}
 
 
 class Answer(NamedTuple):

@@ -193,7 +193,7 @@ def test_a_file_that_is_no_toml_is_named(tmp_path) -> None:
         ("log_format", "xml"),
         ("drain_timeout", "2min"),
         ("drain_timeout", True),
-        ("body_bytes_max", "9MiB"),
+        ("body_bytes_max", "33MiB"),
         ("bodies_bytes_max", "4MiB"),
         ("polls_max", "0"),
         ("election_timeout_min", "200ms"),

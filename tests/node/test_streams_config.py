@@ -71,7 +71,7 @@ def test_a_setting_that_is_not_built_takes_nothing_but_its_default(name) -> None
         ("segment.bytes", True),
         ("segment.bytes", "7d"),
         ("max.message.bytes", 0),
-        ("max.message.bytes", 4 * 1024**2 + 1),
+        ("max.message.bytes", 16 * 1024**2 + 1),
         ("dedupe.window.ms", 0),
         ("dedupe.window.ms", "31d"),
         ("dedupe.max.entries", 0),

@@ -65,7 +65,7 @@ def test_an_append_like_these_is_understood() -> None:
         append(producer=(1, 0, -1)),
         append(body=bytes(16 << 20)),
         pack([[5, "c", 2**63]]),
-        pack([[8, "g", "s", -1, None, 1]]),
+        pack([[8, "g", "s", 2**63, None, 1]]),
         pack([[8, "g", "s", 1, 2**63, 1]]),
         pack([[9, "g", "s", "m", -1, 1]]),
         pack([[10, "g", "s", -1, None, 1]]),

@@ -13,6 +13,7 @@ from cute_logger.replication.state.commands import (
     CommitOffset,
     CreateStream,
     DeleteStream,
+    RaiseLevel,
     Transact,
     TrimStream,
 )
@@ -127,14 +128,25 @@ def test_a_commit_with_an_epoch_that_the_stream_never_had_is_refused(applied: Ap
         assert commit(applied, 2, had).offset == 2
 
 
-def test_a_stream_from_below_level_6_keeps_its_terms_until_a_fork() -> None:
+def test_a_stream_from_level_5_keeps_its_terms_until_a_fork() -> None:
     applied = Applied(5)
     applied(CreateStream("s", {}, NOW))
     applied.append(b"a")
     assert commit(applied, 1, 77).offset == 1
-    applied.machine.set_feature_level(6)
+    applied(RaiseLevel(6, NOW))
     applied.term = 3
     applied.append(b"b")
     assert (epoch(applied), end_of(applied, 1), commit(applied, 2, 1).offset) == (3, (1, 1), 2)
     fork(applied, NOW)
     assert (epoch(applied), end_of(applied, 9)) == (FIRST, (3, 2))
+
+
+def test_a_stream_from_before_all_nodes_came_gets_its_epochs_with_the_level() -> None:
+    applied = Applied(1)
+    applied(CreateStream("s", {}, NOW))
+    applied.append(b"a")
+    applied.term = 3
+    applied(RaiseLevel(6, NOW))
+    assert epoch(applied) > FIRST
+    assert commit(applied, 1, applied.machine.streams["s"].epochs.of(1)).offset == 1
+    assert end_of(applied, FIRST - 1) == (FIRST - 1, 0)

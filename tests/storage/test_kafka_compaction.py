@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from kafka.record.default_records import DefaultRecordBatch
 
@@ -10,6 +12,7 @@ from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, parse_kafka_batch
 from cute_logger.storage.batches.kafka_batch import kafka_parts
 from cute_logger.storage.batches.record import Record, encode_records
+from cute_logger.storage.compaction import kafka_batches
 from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
 from cute_logger.storage.compaction.bitmap import WrongBitmap
 from support.kafka_batches import PACKED, SOME, forged, kafka_batch
@@ -64,6 +67,18 @@ def test_what_stays_is_as_it_was_sent(compression: int) -> None:
     assert [(each.offset, each.key) for each in made.records()] == [(7, key)]
     if compression in (0, 1):
         assert seen([made]) == [(7, timestamp, key, value, headers)]
+
+
+def test_what_would_outgrow_a_batch_when_compressed_again_is_not_compressed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    value = random.Random(0).randbytes(1000)
+    data = kafka_batch([(1, b"a", b"", []), (1, b"b", value, [])])
+    monkeypatch.setattr(kafka_batches, "BODY_BYTES_MAX", len(data))
+    data = forged(data, records=PACKED[1](data[KAFKA_HEADER_SIZE:]), attributes=1)
+    (made,) = rewritten((kafkas(data, 0), b"\0\1"))
+    assert len(made.body) <= kafka_batches.BODY_BYTES_MAX
+    assert seen([made]) == [(1, 1, b"b", value, [])]
 
 
 def test_a_hole_goes_to_the_batch_behind_it() -> None:

@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ....common.headers import merged, to_stored
 from ....common.moments import due_header, due_ms, looks_like_seconds, to_ms
+from ....replication.state.settings import APPEND_BYTES
 from ....replication.types import Append, ProducerStamp
 from ....storage.batches.record import Record, encode_records, record_size
 from ...requests.admission.context import Context
@@ -24,7 +25,7 @@ from ...requests.reads.pages import check_unit
 from ...requests.writes.appends import Sent, append_of
 from ...requests.writes.compression import compressed
 from ...requests.writes.conditions import Condition, conditions_of, given_bytes, records_excluded
-from ...stream_settings import ENCODED_BYTES_MAX, RECORDS_MAX
+from ...stream_settings import RECORDS_MAX
 from ..answers import answer
 from ..bodies import BATCHES
 from ..request import Request
@@ -195,7 +196,7 @@ async def append_records(
         field = "if_offset" if query.if_offset is not UNSET else "if"
         raise invalid(field, f"goes with a body of {BATCHES}; here it is the field `if`")
     else:
-        batch = build_append(stream, body, await to_records(body), key)
+        batch = build_append(stream, body, await to_records(body), key, context)
         if batch.max_timestamp is not None:
             await check_newest(context, body, batch)
         batch = await compressed(context.stream_config(stream), batch)
@@ -228,17 +229,20 @@ def build_append(
     body: JsonAppend | MsgpackAppend,
     records: Sequence[Record],
     key: str | None = None,
+    context: Context | None = None,
 ) -> Append:
     """Turn a body and its records into what the replica appends.
 
-    Raises Problem `batch_too_large`.
+    Raises Problem `batch_too_large` above the default limit, or that of the `context`.
     """
-    encoded = encode_records(records)
-    if len(encoded) > ENCODED_BYTES_MAX:
+    encoded, bytes_max = encode_records(records), APPEND_BYTES
+    if len(encoded) > bytes_max and context is not None:
+        bytes_max = context.append_bytes_max
+    if len(encoded) > bytes_max:
         raise Problem(
             "batch_too_large",
-            f"the records take {len(encoded)} bytes when packed, above {ENCODED_BYTES_MAX}",
-            limit_bytes=ENCODED_BYTES_MAX,
+            f"the records take {len(encoded)} bytes when packed, above {bytes_max}",
+            limit_bytes=bytes_max,
         )
     condition, producer = body.condition, body.producer
     return Append(

@@ -132,7 +132,7 @@ async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) ->
     with _blamed_on("appends", at):
         stream = checked_name("stream", part.stream, writes=True)
         records = await to_records(part)
-        append = build_append(stream, part, records)
+        append = build_append(stream, part, records, context=context)
         await check_newest(context, part, append)
     return await compressed(context.stream_config(stream), append)
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from typing import Final
 
 from ....replication.partitions import partition_name
@@ -10,6 +9,7 @@ from ...stream_settings import complete_stream_config
 from ..acts import note_creation
 from ..broker import Cluster
 from ..calls import SYSTEMS, Call, each_once
+from ..partitions import NO_ID
 from ..protocol.errors import (
     INVALID_TOPIC,
     LEADER_NOT_AVAILABLE,
@@ -23,8 +23,8 @@ from ..protocol.fields import Values
 from ..protocol.messages import MESSAGES, METADATA
 from .relay import ask_leader
 
-NO_ID: Final = uuid.UUID(int=0)
-"""The id in answers about a topic that does not exist."""
+_INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__transaction_state")
+"""Topics that clients leave out of lists and patterns: the system's own, and Kafka's."""
 
 
 async def api_versions(call: Call) -> Values:
@@ -94,7 +94,7 @@ def _described(call: Call, cluster: Cluster, wanted: Values) -> Values:
         name = call.name_of(wanted)
     except Refusal as refusal:
         return {"name": None, "id": wanted["id"], "error": refusal.number}
-    topic = {"name": name, "id": NO_ID, "is_internal": name.startswith("_")}
+    topic = {"name": name, "id": NO_ID, "is_internal": name in _INTERNAL}
     if not broker.topics.is_name(name):
         return topic | {"error": INVALID_TOPIC}
     if not call.caller.may("read", stream=name):

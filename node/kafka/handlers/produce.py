@@ -6,18 +6,19 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from ....replication.errors import DiskFull, Throttled
+from ....replication.errors import DiskFull, InvalidRequest, Throttled
 from ....replication.partitions import partition_name
 from ....replication.state.settings import compacts
 from ....replication.types import Append, Receipt
 from ....storage.batches.kafka import (
+    INVALID_RECORD,
     KAFKA_HEADER_SIZE,
     MESSAGE_TOO_LARGE,
     KafkaBatch,
     header_of,
     parse_kafka_batch,
 )
-from ...requests.writes.kafka_appends import kafka_append
+from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
 from ..protocol.errors import INVALID_REQUIRED_ACKS, Refusal, refusal_of
 from ..protocol.fields import Values
@@ -25,6 +26,8 @@ from ..protocol.fields import Values
 ACKS: Final = (-1, 0, 1)
 """Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
 _INLINE_RECORDS: Final = 200
+_NAMED_MAX: Final = 1_000
+"""Limit of the records that a refusal names; its message has their number."""
 _PAUSE_S: Final = 0.2
 """Delay of the answer to a throttled client, which slows down its retries."""
 
@@ -56,9 +59,15 @@ async def _append(
         raise Refusal(INVALID_REQUIRED_ACKS, f"acks {call.fields['acks']}; wanted -1, 0 or 1")
     stream = call.broker.topics.stream_of(topic, partition["index"])
     call.check("write", stream=stream)
+    if partition.get("size", 0) > len(partition["records"]):  # the rest was not even kept
+        raise Refusal(MESSAGE_TOO_LARGE, f"a batch of {partition['size']} bytes")
     replica, batch = call.broker.context.live_replica(), parse_kafka_batch(partition["records"])
     append = await _checked(call, stream, batch)
     answer["log_start_offset"] = replica.reads.find(stream).log_start_offset
+    if append.keyless:
+        # Only apply refuses it: it may repeat a batch from before the topic was compacted.
+        async with call.broker.context.unpacking:
+            answer["keyless"] = (await asyncio.to_thread(keyless_in, append.body))[:_NAMED_MAX]
     if not batch.is_transactional:
         settle = partial(produced.settle, answer)
         replica.writes.submit_append(append, settle, timeout_s=call.timeout_s)
@@ -116,6 +125,9 @@ class _Produced:
         elif outcome is not None:
             self._refusal = refusal_of(outcome)
             answer |= {"error": self._refusal.number, "message": self._refusal.detail}
+            if isinstance(outcome, InvalidRequest) and "keyless" in answer:
+                wrong = [{"index": number} for number in answer["keyless"]]
+                answer |= {"error": INVALID_RECORD, "wrong_records": wrong}
         self.open -= 1
         if self.open:
             return

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+from ....replication.state.settings import POLICY
 from ....replication.types import StreamConfig
 from ...stream_settings import (
     STREAM_SETTINGS,
@@ -32,6 +33,8 @@ BROKER: Final = 4
 """Kafka's resource types."""
 SET: Final = 0
 DELETE: Final = 1
+APPEND: Final = 2
+SUBTRACT: Final = 3
 """Kafka's operations on a setting."""
 _OWN: Final = 1
 _DEFAULT: Final = 5
@@ -92,12 +95,19 @@ def _parsed(
                 raise Refusal(INVALID_CONFIG, f"{name} is always {fixed[name]} here")
         elif (name, value) == (_COMPRESSION, _AS_SENT):
             own[name] = "none"
+        elif name == POLICY:
+            own[name] = ",".join(_members(value))
         else:
             own[name] = "-1" if value == _EVER else value
     try:
         return parse(own)
     except StreamConfigError as error:
         raise Refusal(INVALID_CONFIG, f"{error.name}: {error}") from error
+
+
+def _members(listed: object) -> list[str]:
+    """Return the words of a list with commas, each once."""
+    return list(dict.fromkeys(filter(None, map(str.strip, str(listed or "").split(",")))))
 
 
 def described(config: StreamConfig, voters: int) -> list[Values]:
@@ -108,7 +118,7 @@ def described(config: StreamConfig, voters: int) -> list[Values]:
             "name": name,
             "value": _text(name, config[name]),
             "source": _DEFAULT if config[name] == setting.default else _OWN,
-            "type": _LIST if name == "cleanup.policy" else _TYPES[type(setting.default)],
+            "type": _LIST if name == POLICY else _TYPES[type(setting.default)],
             "help": setting.help,
         }
         for name, setting in STREAM_SETTINGS.items()
@@ -174,7 +184,7 @@ def _topic_of(resource: Values) -> str:
 async def alter_configs(call: Call) -> Values:
     """Replace a topic's settings; those not named go back to their defaults."""
 
-    def changes_of(given: list[Values], voters: int) -> StreamConfig:
+    def changes_of(_: str, given: list[Values], voters: int) -> StreamConfig:
         return config_of({each["name"]: each["value"] for each in given}, voters)
 
     return await _alter(call, changes_of)
@@ -183,14 +193,22 @@ async def alter_configs(call: Call) -> Values:
 async def incremental_alter_configs(call: Call) -> Values:
     """Change a topic's settings; those not named stay."""
 
-    def changes_of(given: list[Values], voters: int) -> StreamConfig:
+    def changes_of(topic: str, given: list[Values], voters: int) -> StreamConfig:
         changes = {}
         for setting in given:
             name, operation = setting["name"], setting["operation"]
-            if operation not in (SET, DELETE):
-                raise Refusal(INVALID_CONFIG, f"{name}: give the whole list")
-            default = STREAM_SETTINGS[name].default if name in STREAM_SETTINGS else None
-            changes[name] = setting["value"] if operation == SET else _default_text(default)
+            if operation == SET:
+                changes[name] = setting["value"]
+            elif operation == DELETE:
+                default = STREAM_SETTINGS[name].default if name in STREAM_SETTINGS else None
+                changes[name] = _default_text(default)
+            elif name == POLICY and operation in (APPEND, SUBTRACT):
+                now = _members(whole_stream_config(call.broker.topics.config(topic))[POLICY])
+                named = _members(setting["value"])
+                left = [each for each in now if each not in named]
+                changes[name] = ",".join(left + named if operation == APPEND else left)
+            else:
+                raise Refusal(INVALID_CONFIG, f"{name}: it is no list; set it or delete it")
         return _parsed(parse_stream_config, changes, voters)
 
     return await _alter(call, changes_of)
@@ -200,14 +218,16 @@ def _default_text(default: int | str | bool | None) -> str | None:
     return None if default is None else str(default).lower()
 
 
-async def _alter(call: Call, changes_of: Callable[[list[Values], int], StreamConfig]) -> Values:
+async def _alter(
+    call: Call, changes_of: Callable[[str, list[Values], int], StreamConfig]
+) -> Values:
     answers = []
     for resource in call.fields["resources"]:
         answer = {"type": resource["type"], "name": resource["name"]}
         try:
             name = _topic_of(resource)
             call.check("admin", stream=name)
-            changes = changes_of(resource["settings"], len(call.broker.cluster.voters))
+            changes = changes_of(name, resource["settings"], len(call.broker.cluster.voters))
             if call.fields["only_check"]:
                 call.broker.topics.config(name)
             else:

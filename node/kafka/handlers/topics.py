@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from ....replication.errors import unknown_stream
 from ....replication.partitions import PARTITIONS_MAX
 from ..calls import Call, each_once
+from ..partitions import NO_ID
 from ..protocol.errors import (
     INVALID_PARTITIONS,
     INVALID_REPLICATION_FACTOR,
@@ -18,7 +19,6 @@ from ..protocol.errors import (
     controller_refusal_of,
 )
 from ..protocol.fields import Values
-from .cluster import NO_ID
 from .settings import config_of, described
 
 

@@ -16,12 +16,14 @@ from ....replication.partitions import partition_name
 from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
 from ..protocol.errors import (
+    COORDINATOR_LOAD_IN_PROGRESS,
     GROUP_AUTHORIZATION_FAILED,
     ILLEGAL_GENERATION,
     INVALID_PRODUCER_ID_MAPPING,
     INVALID_REQUEST,
     INVALID_TRANSACTION_TIMEOUT,
     NONE,
+    NOT_COORDINATOR,
     POLICY_VIOLATION,
     PRODUCER_FENCED,
     REBALANCE_IN_PROGRESS,
@@ -56,7 +58,7 @@ async def init_producer_id(call: Call) -> Values:
     """Give a producer its id and epoch. A transactional id fences its previous holder."""
     fields, broker = call.fields, call.broker
     name, held = fields["transactional_id"], None
-    if name is not None and fields["transaction_ms"] > _MS_MAX:
+    if name is not None and not 0 < fields["transaction_ms"] <= _MS_MAX:
         return {"error": INVALID_TRANSACTION_TIMEOUT}
     if name is not None and fields["producer_id"] >= 0:
         held = fields["producer_id"], fields["producer_epoch"]
@@ -69,7 +71,10 @@ async def init_producer_id(call: Call) -> Values:
         if name is not None:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
     except Exception as error:
-        return {"error": _number_of(call, error)}
+        number = _number_of(call, error)
+        if name is None and number == NOT_COORDINATOR:  # it has no coordinator to look for
+            number = COORDINATOR_LOAD_IN_PROGRESS
+        return {"error": number}
     return {"producer_id": holder[0], "producer_epoch": holder[1]}
 
 

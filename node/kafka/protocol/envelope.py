@@ -43,25 +43,41 @@ def parse_request(data: bytes) -> Request:
 
     An ApiVersions of an unknown version is returned as version 0, without fields.
     """
-    if len(data) < _HEAD.size:
-        raise MalformedRequest(f"a request of {len(data)} bytes")
-    key, version, correlation = _HEAD.unpack_from(data)
     reader = Reader(data)
-    reader.at = _HEAD.size
+    head = _parse_head(reader)
+    message = head.message
+    if message.key != PRODUCE and len(data) > OTHERS_BYTES_MAX:
+        raise MalformedRequest(f"{message.name} of {len(data)} bytes; wanted {OTHERS_BYTES_MAX}")
+    if not message.oldest <= head.version <= message.newest:
+        return head._replace(version=0)
+    head.fields.update(message.request.read(reader))
+    return head
+
+
+def parse_produce_head(reader: Reader) -> Request:
+    """Parse a Produce up to its topics. Raises MalformedRequest, also for any other request."""
+    head = _parse_head(reader)
+    if head.message.key != PRODUCE:
+        raise MalformedRequest(f"{head.message.name} of a size that only a Produce may have")
+    for name, kind, since, _, default in head.message.request.fields[:-1]:
+        head.fields[name] = kind.read(reader) if since <= head.version else default
+    return head
+
+
+def _parse_head(reader: Reader) -> Request:
+    """Parse a request's header, and set the reader to its version if that is known."""
+    key, version, correlation = _HEAD.unpack(reader.take(_HEAD.size))
     name = bytes(reader.take(max(reader.number(_TEXT_SIZE), 0)))
     client = name.decode(errors="replace")[:_CLIENT_CHARS_MAX]
     message = MESSAGES.get(key)
     if message is None:
         raise UnsupportedRequest(f"request {key} in version {version}")
-    if key != PRODUCE and len(data) > OTHERS_BYTES_MAX:
-        raise MalformedRequest(f"{message.name} of {len(data)} bytes; wanted {OTHERS_BYTES_MAX}")
-    if not message.oldest <= version <= message.newest:
-        if key != API_VERSIONS:
-            raise UnsupportedRequest(f"{message.name} in version {version}")
-        return Request(message, 0, correlation, client, {})
-    reader.version, reader.is_flexible = version, version >= message.flexible
-    reader.pass_tags()
-    return Request(message, version, correlation, client, message.request.read(reader))
+    if message.oldest <= version <= message.newest:
+        reader.speak(version, message.flexible)
+        reader.pass_tags()
+    elif key != API_VERSIONS:
+        raise UnsupportedRequest(f"{message.name} in version {version}")
+    return Request(message, version, correlation, client, {})
 
 
 def answer_to(request: Request, values: Values) -> list[Buffer]:
@@ -93,7 +109,7 @@ def answer_of(message: Message, version: int, data: bytes) -> Values:
     """Parse another node's answer. Raises MalformedRequest."""
     reader = Reader(data)
     reader.at = _ANSWER_HEAD.size - SIZE.size
-    reader.version, reader.is_flexible = version, version >= message.flexible
+    reader.speak(version, message.flexible)
     if message.key != API_VERSIONS:
         reader.pass_tags()
     return message.answer.read(reader)

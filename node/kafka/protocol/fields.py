@@ -45,6 +45,10 @@ class Reader:
         self.version = 0
         self.is_flexible = False
 
+    def speak(self, version: int, flexible_since: int) -> None:
+        """Read what follows as of this version."""
+        self.version, self.is_flexible = version, version >= flexible_since
+
     def number(self, form: struct.Struct) -> int:
         try:
             value: int = form.unpack_from(self._data, self.at)[0]

@@ -27,6 +27,7 @@ from .fields import KINDS, LATEST, Array, Field, Kind, Structure
 PRODUCE: Final = 0
 FETCH: Final = 1
 METADATA: Final = 3
+SASL_HANDSHAKE: Final = 17
 API_VERSIONS: Final = 18
 SASL_AUTHENTICATE: Final = 36
 

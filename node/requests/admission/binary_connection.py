@@ -55,7 +55,7 @@ class BinaryConnection(asyncio.Protocol, ABC):
 
     @property
     def _size_max(self) -> int:
-        return self._context.config.body_bytes_max + HEAD_BYTES_MAX
+        return self._context.body_bytes_max + HEAD_BYTES_MAX
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast("asyncio.Transport", transport)

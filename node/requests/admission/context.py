@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from ....replication.errors import NotReady, UnknownStream
 from ....replication.measures import Vitals
 from ....replication.replica import Replica
+from ....replication.state.settings import APPEND_BYTES
 from ....replication.tls.certificates import Certificates
 from ....replication.types import StreamConfig
 from ...config import NodeConfig
@@ -129,6 +130,18 @@ class Context:
     def has_caught_up(self) -> bool:
         """Whether the node has caught up since it started; until then it serves no reads."""
         return self.replica is not None and self.replica.reads.is_synced
+
+    @property
+    def append_bytes_max(self) -> int:
+        """Limit of the packed records of one append or transaction."""
+        return APPEND_BYTES if self.replica is None else self.replica.writes.append_bytes_max
+
+    @property
+    def body_bytes_max(self) -> int:
+        """Limit of a request body: the setting, which rises with `append_bytes_max`."""
+        given = self.config.body_bytes_max
+        risen = given * self.append_bytes_max // APPEND_BYTES
+        return max(given, min(risen, self.bodies.bytes_max * 3 // 4))  # room for small bodies
 
     def live_replica(self) -> Replica:
         """Return the replica, or raise Problem `not_ready` while it recovers."""

@@ -23,7 +23,7 @@ from ....common.units import KiB
 from ....replication.errors import BeyondHighWatermark
 from ....replication.search.parts import size_of
 from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import BATCH_HEADER_SIZE, Batch, repacked
+from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked
 from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ....storage.batches.kafka import kept_kafka_batch
 from ....storage.batches.record import StoredRecord
@@ -172,6 +172,8 @@ def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
 
 def hold(context: Context, page: Page, size: int) -> None:
     """Count `size` bytes more that the page holds. Raises Problem `throttled`."""
+    # A page counts as the smallest budget at most, or the largest batch could never be read.
+    size = min(size, BATCH_BYTES_MAX - page.held_bytes)
     context.answers.take(size, size)
     page.held_bytes += size
 

@@ -38,7 +38,7 @@ from ....storage.batches.batch import (
 )
 from ....storage.batches.codec import CODECS
 from ....storage.errors import CorruptBatch, UnpacksTooLarge
-from ...stream_settings import ENCODED_BYTES_MAX, RECORDS_MAX
+from ...stream_settings import RECORDS_MAX
 from ..admission.context import Context
 from ..problems import Problem, invalid
 from ..queries import INTEGER_MAX
@@ -104,12 +104,13 @@ async def _contents_of(context: Context, batch: Batch) -> Contents:
         return contents_of(batch, _inline_bytes_max(batch))
     except UnpacksTooLarge:
         pass
+    limit = context.append_bytes_max
     async with context.unpacking:
         try:
-            return await asyncio.to_thread(contents_of, batch, ENCODED_BYTES_MAX)
+            return await asyncio.to_thread(contents_of, batch, limit)
         except UnpacksTooLarge as error:
             raise Problem(
-                "batch_too_large", f"records: {error.reason}", limit_bytes=ENCODED_BYTES_MAX
+                "batch_too_large", f"records: {error.reason}", limit_bytes=limit
             ) from error
 
 

@@ -11,6 +11,7 @@ from ....common.units import KiB
 from ....replication.state.dedupe import body_digest
 from ....replication.types import Append, StreamConfig
 from ....storage.batches.codec import CODEC_NONE, CODECS, pack
+from ...stream_settings import KAFKA_CODECS
 
 INLINE_BYTES_MAX: Final = 256 * KiB
 """Largest body compressed on the event loop: zstd takes 2 ms and more for a MiB."""
@@ -49,4 +50,5 @@ def _codec_for(config: StreamConfig, append: Append) -> int:
     """Return the codec to use; none if already compressed, or the setting is unknown."""
     if append.codec != CODEC_NONE:
         return CODEC_NONE
-    return CODECS.get(str(config.get("compression.type")), CODEC_NONE)
+    name = str(config.get("compression.type"))
+    return CODECS.get(KAFKA_CODECS.get(name, name), CODEC_NONE)

@@ -29,10 +29,8 @@ def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append
     checks it.
     """
     # What clients write for a base offset means nothing.
-    body, keyless = b"".join((bytes(8), memoryview(batch.data)[8:])), 0
-    if compacts(config):
-        rows = decode_rows(unpack(CODEC_KAFKA, body, BODY_BYTES_MAX))
-        keyless = sum(row[0] is None for row in rows)
+    body = b"".join((bytes(8), memoryview(batch.data)[8:]))
+    keyless = len(keyless_in(body)) if compacts(config) else 0
     producer = None
     if batch.producer_id >= 0 and not batch.is_transactional:
         producer = ProducerStamp(batch.producer_id, batch.producer_epoch, batch.base_sequence)
@@ -47,3 +45,9 @@ def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append
         digest=kafka_digest(batch.count),
         keyless=keyless,
     )
+
+
+def keyless_in(body: bytes) -> list[int]:
+    """Return the numbers of the records without a key in the body of a `kafka_append`."""
+    rows = decode_rows(unpack(CODEC_KAFKA, body, BODY_BYTES_MAX))
+    return [number for number, row in enumerate(rows) if row[0] is None]

@@ -4,16 +4,18 @@ a row fails.
 
 from __future__ import annotations
 
+import asyncio
 import json
 import uuid
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import GroupAuthorizationFailedError, TopicAuthorizationFailedError
+from kafka import KafkaProducer
 
 from cute_logger import AsyncClient
 from cute_logger.node.kafka.protocol.fields import KINDS, Array, Structure
@@ -159,6 +161,30 @@ async def test_a_stranger_is_told_nothing(guarded: Any, tokens: dict[str, str]) 
         assert (await end.ask("ApiVersions", software="", software_version=""))["error"] == 0
         assert (await end.ask("SaslHandshake", mechanism="GSSAPI"))["error"] == 33
         assert await identify(end, "wrong") == 58
+
+
+async def test_after_the_first_handshake_a_token_comes_bare(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
+    def run() -> None:
+        producer = KafkaProducer(
+            bootstrap_servers=":".join(map(str, guarded.config.http)),
+            api_version=(0, 11),
+            security_protocol="SASL_PLAINTEXT",
+            sasl_mechanism="PLAIN",
+            sasl_plain_username="anybody",
+            sasl_plain_password=tokens["write"],
+        )
+        with closing(producer):
+            assert producer.send("orders", b"a").get(60).offset == 0
+
+    await asyncio.to_thread(run)
+    for token, answer in ((tokens["read"], bytes(4)), ("wrong", b"")):
+        async with kafka(guarded.config.http) as end:
+            assert (await end.ask("SaslHandshake", 0, mechanism="PLAIN"))["error"] == 0
+            sent = b"\0anybody\0" + token.encode()
+            end.writer.write(len(sent).to_bytes(4, "big") + sent)
+            assert await end.reader.read(4) == answer
 
 
 async def test_lists_have_what_one_may_see(guarded: Any, tokens: dict[str, str]) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
-from confluent_kafka import Consumer, Producer
+from confluent_kafka import Consumer, KafkaError, Producer
 
 DEADLINE_S = 60.0
 CODECS = ("none", "gzip", "snappy", "lz4", "zstd")
@@ -122,6 +122,22 @@ async def test_a_negative_offset_is_kept_as_it_came(node: Any) -> None:
         assert await consumer.committed(place) == -2
     told = await node.call("GET", "/v1/groups/readers/streams/orders/offset", status=200)
     assert (told["offset"], told["negative_offset"]) == (None, -2)
+
+
+async def test_records_without_a_key_are_named_in_a_compacted_topic(node: Any) -> None:
+    def run() -> list[int]:
+        producer, errors = Producer({"bootstrap.servers": address(node), "linger.ms": 60_000}), []
+        producer.list_topics("states", DEADLINE_S)
+        for key in ("a", None, "b", None):
+            producer.produce(
+                "states", "v", key, partition=0, callback=lambda e, _: errors.append(e)
+            )
+        producer.flush(DEADLINE_S)
+        return [error.code() for error in errors]
+
+    await node.create("states", **{"cleanup.policy": "compact"})
+    refused_along = KafkaError._INVALID_DIFFERENT_RECORD
+    assert await asyncio.to_thread(run) == [refused_along, KafkaError.INVALID_RECORD] * 2
 
 
 async def test_topics_get_as_many_partitions_as_the_node_says(start_node: Any) -> None:

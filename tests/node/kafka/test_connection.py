@@ -120,7 +120,10 @@ async def test_a_version_nobody_knows_is_answered_with_those_that_are_known(node
         struct.pack(">ihhih", 10, 999, 0, 1, -1),  # a request that there is not
         struct.pack(">ihhih", 10, 3, 99, 1, -1),  # a version
         struct.pack(">ihhih", 10, 3, 1, 1, -1),  # without its fields
-        struct.pack(">i", 15 << 20),  # too large
+        struct.pack(">i", (100 << 20) + 1),  # too large
+        pytest.param(
+            struct.pack(">ihhih", 15 << 20, 3, 1, 1, -1) + bytes(1 << 16), id="no Produce"
+        ),
         struct.pack(">ihhih", 10, 18, 0, 1, 900),  # a name that ends behind the request
         bytes(40),
     ],

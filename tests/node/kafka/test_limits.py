@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.node.kafka.groups.coordinator import MEMBERS_BYTES_MAX
-from cute_logger.node.kafka.handlers.cluster import NO_ID
+from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.node.kafka.protocol.envelope import OTHERS_BYTES_MAX, bytes_of, parse_request
 from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
 from support.kafka import BY_NAME, KafkaEnd, batch, kafka, of, one
@@ -88,6 +88,22 @@ async def test_sessions_have_a_length(node: Any) -> None:
         for session_ms in (-1, 999, 1_800_001):
             told = await joined(end, session_ms=session_ms)
             assert told["error"] == INVALID_SESSION_TIMEOUT
+
+
+async def test_transactions_have_a_length(node: Any) -> None:
+    async with kafka(node.config.http) as end:
+        for name, ms, error in (("a", 0, 50), ("a", -1, 50), ("a", 900_001, 50), (None, -1, 0)):
+            told = await end.ask("InitProducerId", transactional_id=name, transaction_ms=ms)
+            assert told["error"] == error
+
+
+async def test_without_a_leader_a_producer_without_a_name_asks_again(bare_node: Any) -> None:
+    """It has no coordinator to look for."""
+    await bare_node.recover()
+    async with kafka(bare_node.config.http) as end:
+        for name, error in ((None, 14), ("till", NOT_COORDINATOR)):
+            told = await end.ask("InitProducerId", transactional_id=name, transaction_ms=1000)
+            assert told["error"] == error
 
 
 async def test_members_share_a_room(node: Any) -> None:

@@ -33,8 +33,9 @@ class Clients:
         group = {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
         self.consumer = Consumer(self._at | group | {"fetch.wait.max.ms": 50})
 
-    def new_producer(self) -> Producer:
-        return Producer(self._at | {"enable.idempotence": True, "linger.ms": 0})
+    def new_producer(self, name: str | None = None) -> Producer:
+        named = {} if name is None else {"transactional.id": name}
+        return Producer(self._at | {"enable.idempotence": True, "linger.ms": 0} | named)
 
     async def send(self, values: str, producer: Producer | None = None) -> None:
         """Send each letter in a batch of its own."""
@@ -109,7 +110,21 @@ async def test_the_cluster_is_made_anew(node: Any, clients: Clients) -> None:
 
 async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) -> None:
     data, cluster_id = node.config.data, node.replica.status.cluster_id
-    await clients.send("ab")
+    till = clients.new_producer("till")
+
+    def transact(value: str) -> bool:
+        till.begin_transaction()
+        till.produce("orders", value)
+        try:
+            till.commit_transaction(DEADLINE_S)
+        except KafkaException:
+            till.abort_transaction(DEADLINE_S)
+            return False
+        return True
+
+    await asyncio.to_thread(till.init_transactions, DEADLINE_S)
+    assert await asyncio.to_thread(transact, "a")
+    await clients.send("b")
     await while_away(node, lambda: shutil.copytree(data, f"{data}.then"))
     await clients.send("cde")
     assert await clients.read("e") == "abcde"
@@ -124,6 +139,8 @@ async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) 
     await clients.send("fghi")
     assert await stored(node) == "abfghi"
     assert (await clients.read("i")).endswith("fghi")
+    assert [await asyncio.to_thread(transact, value) for value in "jk"] == [False, True]
+    assert await stored(node) == "abfghik"
 
 
 async def test_each_answer_has_the_same_epochs(node: Any) -> None:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 
-from cute_logger.node.kafka.handlers.cluster import NO_ID
+from aiokafka import AIOKafkaConsumer
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+
+from cute_logger.node.kafka.partitions import NO_ID
 from cute_logger.node.kafka.protocol.errors import controller_refusal_of
 from cute_logger.replication.errors import NoLeader
 from support.kafka import KafkaEnd, kafka, one
@@ -80,3 +84,47 @@ async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any])
     topics = [topic | {"partitions": [place | {"bytes_max": 1000}]}]
     read = await end.ask("Fetch", **whole, session=0, topics=topics, forgotten=[], rack="")
     return [described["error"], one(read["topics"])["error"]]
+
+
+async def test_an_empty_name_beside_an_id_is_no_name(node: Any) -> None:
+    """So Java's `describeTopics` asks by id."""
+    await node.create("orders")
+    topics = [
+        {"name": "", "id": each} for each in (node.server.broker.topics.id_of("orders"), NO_ID)
+    ]
+    async with kafka(node.config.http) as end:
+        told = await end.ask("Metadata", topics=topics, may_create=False, wants_operations=False)
+    assert [(each["name"], each["error"]) for each in told["topics"]] == [("orders", 0), ("", 17)]
+
+
+async def test_a_pattern_leaves_out_the_systems_topics_only(node: Any) -> None:
+    await node.replica.writes.note("_audit", b"{}", timeout_s=60)
+    await node.replica.writes.create_stream("_schemas", {}, timeout_s=60)
+    async with AIOKafkaConsumer(bootstrap_servers=":".join(map(str, node.config.http))) as consumer:
+        assert await consumer.topics() == {"_schemas"}
+
+
+async def test_settings_take_kafkas_values(node: Any) -> None:
+    admin = AdminClient({"bootstrap.servers": ":".join(map(str, node.config.http))})
+
+    def changed(name: str, operation: str, value: str) -> str | int:
+        """Return the setting's new value, or the error."""
+        entry = ConfigEntry(name, value, incremental_operation=AlterConfigOpType[operation])
+        topic = ConfigResource("topic", "orders", incremental_configs=[entry])
+        if (error := admin.incremental_alter_configs([topic])[topic].exception(60)) is not None:
+            return error.args[0].code()
+        return admin.describe_configs([topic])[topic].result(60)[name].value
+
+    await node.create("orders")
+    for *change, wanted in (
+        ("cleanup.policy", "APPEND", "compact", "compact,delete"),
+        ("cleanup.policy", "APPEND", "delete", "compact,delete"),
+        ("cleanup.policy", "SUBTRACT", "delete", "compact"),
+        ("cleanup.policy", "SUBTRACT", "compact", INVALID_CONFIG),
+        ("cleanup.policy", "SET", "delete, delete", "delete"),
+        ("retention.ms", "APPEND", "1", INVALID_CONFIG),
+        *(("compression.type", "SET", each, each) for each in ("uncompressed", "snappy", "gzip")),
+    ):
+        assert await asyncio.to_thread(changed, *change) == wanted
+    await node.append("orders", "a" * 10_000)
+    assert node.replica.reads.stream("orders").bytes < 1_000

@@ -1,0 +1,128 @@
+"""A Produce that is larger than a node takes at a time, as a series of small ones.
+
+Some clients put their whole backlog for all partitions into one request. Each of its batches
+becomes a request of its own as it arrives, with its own share of the body budget, so the size of
+the whole costs no memory. A last request without batches follows, and all get one answer.
+
+If the request breaks off or is malformed, its first batches may be appended, as with any request
+whose answer is lost.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ...common.units import KiB, MiB
+from ...storage.batches.kafka import KAFKA_HEADER_SIZE
+from ...storage.filesystem import Buffer
+from .protocol.envelope import OTHERS_BYTES_MAX, SIZE, Request, answer_to, parse_produce_head
+from .protocol.fields import KINDS, MEMBERS_MAX, MalformedRequest, Reader, Values
+from .received import Received
+
+REQUEST_BYTES_MAX: Final = 100 * MiB
+"""Limit of a Produce: Kafka's default for `socket.request.max.bytes`."""
+_WINDOW_BYTES: Final = 64 * KiB
+"""Limit of the fields between two batches."""
+
+
+class LongProduce:
+    """The state of one such request. `next_size` and `request_of` are called in turns."""
+
+    def __init__(self, size: int, batch_bytes_max: int) -> None:
+        self.left = size
+        """Bytes of the request that are not taken yet."""
+        self.is_read = False
+        """Whether the last small request has been made."""
+        self._batch_bytes_max = batch_bytes_max
+        self._head: Request | None = None
+        self._topic: str | None = None
+        self._topics_left = self._partitions_left = 0
+        self._members_left, self._field_bytes_left = MEMBERS_MAX, OTHERS_BYTES_MAX
+        self._partition: Values | None = None
+        """The fields of the batch that is arriving; None behind the last one."""
+        self._skipped = 0
+        """Bytes to discard before the next fields."""
+        self._unanswered = 0
+        self._answers: list[Values] = []
+
+    def next_size(self, received: Received) -> int | None:
+        """Take the fields before the next batch; return the bytes to pass to `request_of`.
+
+        Returns None until the fields have arrived. Raises MalformedRequest.
+        """
+        skipped = min(self._skipped, received.size)
+        received.take(skipped)
+        self._skipped -= skipped
+        self.left -= skipped
+        window = None if self._skipped else received.peek(min(self.left, _WINDOW_BYTES))
+        if window is None:
+            return None
+        reader = Reader(window)
+        self._partition = self._read_partition(reader)
+        received.take(reader.at)
+        self.left -= reader.at
+        self._field_bytes_left -= reader.at
+        if self._field_bytes_left < 0:
+            raise MalformedRequest(f"more than {OTHERS_BYTES_MAX} bytes that are no records")
+        if self._partition is None:
+            if self.left:
+                raise MalformedRequest(f"{self.left} bytes behind the end of a Produce")
+            return 0
+        size: int = self._partition["size"]
+        if size > self.left:
+            raise MalformedRequest(f"a batch of {size} bytes in the last {self.left} of a Produce")
+        if size > self._batch_bytes_max:  # its header tells the handler whose batch it refuses
+            self._skipped = size - KAFKA_HEADER_SIZE
+        return size - self._skipped
+
+    def _read_partition(self, reader: Reader) -> Values | None:
+        if self._head is None:
+            self._head = parse_produce_head(reader)
+            self._topics_left = self._count(reader)
+        else:
+            reader.speak(self._head.version, self._head.message.flexible)
+            reader.pass_tags()  # of the partition before
+        while not self._partitions_left:
+            if self._topic is not None:
+                reader.pass_tags()
+            if not self._topics_left:
+                reader.pass_tags()
+                return None
+            self._topics_left -= 1
+            self._topic = KINDS["text"].read(reader)
+            self._partitions_left = self._count(reader)
+        self._partitions_left -= 1
+        return {"index": KINDS["int32"].read(reader), "size": max(reader.length(SIZE), 0)}
+
+    def _count(self, reader: Reader) -> int:
+        count = reader.length(SIZE)
+        if not 0 <= count <= self._members_left:
+            raise MalformedRequest(f"an array of {count} in a Produce")
+        self._members_left -= count
+        return count
+
+    def request_of(self, records: bytes) -> Request:
+        """Return the small request for the bytes that `next_size` asked for."""
+        assert self._head is not None
+        self.left -= len(records)
+        self._unanswered += 1
+        self.is_read = self._partition is None
+        topics = []
+        if self._partition is not None:
+            topics = [{"name": self._topic, "partitions": [self._partition | {"records": records}]}]
+        return self._head._replace(fields=self._head.fields | {"topics": topics})
+
+    def answer(self, values: Values | None) -> list[Buffer]:
+        """Take the small requests' answers in order; after the last, return the whole answer."""
+        assert self._head is not None
+        self._unanswered -= 1
+        if values is None:
+            return []
+        for topic in values["topics"]:
+            if self._answers and self._answers[-1]["name"] == topic["name"]:
+                self._answers[-1]["partitions"] += topic["partitions"]
+            else:
+                self._answers.append(topic)
+        if self._unanswered or not self.is_read:
+            return []
+        return answer_to(self._head, {"topics": self._answers})

@@ -1,0 +1,122 @@
+"""A Produce above the limit of bodies is taken batch by batch, and answered as one."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from aiokafka import AIOKafkaProducer
+
+from cute_logger.node.kafka.long_produce import LongProduce
+from cute_logger.node.kafka.protocol.envelope import SIZE, bytes_of
+from cute_logger.node.kafka.protocol.fields import MEMBERS_MAX, MalformedRequest
+from cute_logger.node.kafka.received import Received
+from support.kafka import BY_NAME, batch, kafka, of
+
+KiB, MiB = 1 << 10, 1 << 20
+UNKNOWN_TOPIC, TOO_LARGE = 3, 10
+
+
+def topic(name: str, *batches: bytes) -> dict[str, Any]:
+    return {"name": name, "partitions": [{"index": 0, "records": [each]} for each in batches]}
+
+
+def produce(topics: list[dict[str, Any]], version: int = 9) -> bytes:
+    """Return a request without its size."""
+    fields = {"acks": -1, "timeout_ms": 30_000, "topics": topics}
+    return b"".join(bytes_of(BY_NAME["Produce"], version, "test", fields))[SIZE.size :]
+
+
+def cut(sent: bytes, step: int = MiB) -> list[tuple[str, bytes]]:
+    """Return the topics and batches of a request that arrives `step` bytes at a time."""
+    whole, received, found, size = LongProduce(len(sent), MiB), Received(), [], None
+    for at in range(0, len(sent), step):
+        received.add(sent[at : at + step])
+        while not whole.is_read:
+            size = whole.next_size(received) if size is None else size
+            if size is None or (records := received.take(size)) is None:
+                break
+            size, topics = None, whole.request_of(records).fields["topics"]
+            found += [(each["name"], each["partitions"][0]["records"]) for each in topics]
+    assert (whole.is_read, whole.left, received.size) == (True, 0, 0)
+    return found
+
+
+@pytest.mark.parametrize("version", [0, 3, 9, 11])
+@pytest.mark.parametrize("step", [997, MiB])
+def test_each_batch_is_found_however_it_arrives(version: int, step: int) -> None:
+    large = bytes(range(256)) * 300
+    topics = [topic("none"), topic("a", large, b"", b"x"), topic("b", large), topic("none")]
+    assert cut(produce(topics, version), step) == [
+        ("a", large),
+        ("a", b""),
+        ("a", b"x"),
+        ("b", large),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("sent", "reason"),
+    [
+        (lambda: produce([topic("a", b"x" * 100)])[:-50], "a batch of 100 bytes in the last"),
+        (lambda: produce([topic("a", b"x")]) + b"?", "behind the end"),
+        (lambda: produce([topic("a", *[b""] * MEMBERS_MAX)]), "an array of"),
+        (lambda: produce([topic("a" * 30_000, b"")] * 40), "that are no records"),
+    ],
+)
+def test_what_is_no_produce_is_refused(sent: Any, reason: str) -> None:
+    with pytest.raises(MalformedRequest, match=reason):
+        cut(sent())
+
+
+async def test_a_request_of_many_times_the_budget_is_taken(start_node: Any) -> None:
+    """Also as a connection's first, whose size does not begin with a zero byte."""
+    node = await start_node(body_bytes_max=MiB, bodies_bytes_max=2 * MiB)
+    await node.create("orders")
+    large = batch(bytes(900 * KiB))
+    topics = [
+        topic("orders", *[large] * 18),
+        topic("nowhere", large),
+        topic("orders", batch(bytes(3 * MiB)), large),
+    ]
+    async with kafka(node.config.http) as end:
+        sent = end.send("Produce", acks=-1, timeout_ms=30_000, topics=topics)
+        behind = end.send("ApiVersions", 0)
+        told = [
+            (
+                each["name"],
+                [partition["error"] or partition["offset"] for partition in each["partitions"]],
+            )
+            for each in (await end.answer(sent))["topics"]
+        ]
+        assert told == [
+            ("orders", [*range(18)]),
+            ("nowhere", [UNKNOWN_TOPIC]),
+            ("orders", [TOO_LARGE, 18]),
+        ]
+        assert (await end.answer(behind))["error"] == 0
+        end.send("Produce", acks=0, timeout_ms=30_000, topics=[topic("orders", large, large)])
+        small = of("orders", records=[batch(b"a")])
+        answer = await end.ask("Produce", acks=-1, timeout_ms=30_000, topics=small)
+        assert answer["topics"][0]["partitions"][0]["offset"] == 21
+    await node.until(lambda: not (node.context.bodies.taken or node.context.under_way))
+
+
+async def test_one_that_breaks_off_leaves_nothing_held(start_node: Any) -> None:
+    node = await start_node(body_bytes_max=64 * KiB)
+    await node.create("orders")
+    sent = produce([topic("orders", *[batch(bytes(100 * KiB))] * 3)])
+    async with kafka(node.config.http) as end:
+        end.writer.write(SIZE.pack(len(sent)) + sent[: 190 * KiB])
+        await node.until(lambda: node.replica.reads.stream("orders").high_watermark == 1)
+    await node.until(lambda: not (node.context.bodies.taken or node.context.under_way))
+
+
+async def test_a_client_sends_its_backlog_for_all_partitions_at_once(start_node: Any) -> None:
+    node = await start_node(kafka_partitions=12)
+    at = {"bootstrap_servers": ":".join(map(str, node.config.http)), "max_batch_size": MiB}
+    async with AIOKafkaProducer(**at, linger_ms=200, enable_idempotence=True) as producer:
+        sent = [await producer.send("orders", bytes(900 * KiB), partition=n) for n in range(12)]
+        async with asyncio.timeout(60):
+            assert [(await each).offset for each in sent] == [0] * 12
