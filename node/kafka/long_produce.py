@@ -21,6 +21,8 @@ from .received import Received
 
 REQUEST_BYTES_MAX: Final = 100 * MiB
 """Limit of a Produce: Kafka's default for `socket.request.max.bytes`."""
+NAMED_MAX: Final = 1_000
+"""Limit of the refused records that the answer to a Produce names; its messages have the counts."""
 _WINDOW_BYTES: Final = 64 * KiB
 """Limit of the fields between two batches."""
 
@@ -44,6 +46,7 @@ class LongProduce:
         """Bytes to discard before the next fields."""
         self._unanswered = 0
         self._answers: list[Values] = []
+        self._names_left = NAMED_MAX
 
     def next_size(self, received: Received) -> int | None:
         """Take the fields before the next batch; return the bytes to pass to `request_of`.
@@ -119,6 +122,10 @@ class LongProduce:
         if values is None:
             return []
         for topic in values["topics"]:
+            for partition in topic["partitions"]:
+                wrong = partition.get("wrong_records", [])
+                del wrong[self._names_left :]
+                self._names_left -= len(wrong)
             if self._answers and self._answers[-1]["name"] == topic["name"]:
                 self._answers[-1]["partitions"] += topic["partitions"]
             else:

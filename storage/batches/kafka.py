@@ -258,8 +258,10 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
     name, unpack = _UNPACK.get(batch.compression, ("?", None))
     if unpack is None:
         raise _Nonsense("codec")
+    if len(packed) > bytes_max // 2:  # compaction may have to store it plain, behind a header
+        bytes_max -= KAFKA_HEADER_SIZE
     try:
-        return bytes(unpack(packed, bytes_max - KAFKA_HEADER_SIZE))
+        return bytes(unpack(packed, bytes_max))
     except UnpacksTooLarge:
         raise _Nonsense("too large") from None
     except CorruptBatch:

@@ -22,7 +22,10 @@ from cute_logger.node.cli.output import ByteBar
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.state.commands import CreateStream, RaiseLevel
+from cute_logger.replication.types import Append
+from cute_logger.storage.batches.record import Record, encode_records
 from support.applied import Applied
+from support.kafka import kafka, of, one
 
 MiB = 1 << 20
 LARGE = {"max.message.bytes": 16 * MiB}
@@ -81,6 +84,19 @@ async def test_a_follower_knows_the_new_limit_before_it_refuses(
     await follower.until(lambda: follower.context.has_caught_up)
     await leader.create("films", **LARGE)
     await post(follower, b'{"records": [{"value": "a"}]}' + b" " * 9 * MiB)
+
+
+async def test_kafka_fetches_what_outgrows_the_smallest_budget(start_node: Any) -> None:
+    """A native batch can be larger in Kafka's format."""
+    node = await start_node(answers_bytes_max=16 * MiB)
+    await node.create("films", **LARGE)
+    body = encode_records([Record(bytes(4187))] * 4000)
+    await node.replica.writes.append(Append("films", body, 4000, 4187), timeout_s=DEADLINE_S)
+    asked = {"replica": -1, "isolation": 0, "wait_ms": 0, "bytes_min": 1, "bytes_max": MiB}
+    topics = of("films", offset=0, bytes_max=MiB)
+    async with kafka(node.config.http) as end:
+        told = await end.ask("Fetch", 4, **asked, topics=topics)
+    assert len(one(told["topics"])["records"]) > 16 * MiB
 
 
 async def test_what_kafka_writes_everybody_reads(node: Any, value: bytes, tmp_path: Path) -> None:

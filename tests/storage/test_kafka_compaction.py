@@ -9,7 +9,7 @@ from kafka.record.default_records import DefaultRecordBatch
 
 from cute_logger.storage.batches.batch import CHAIN_START, Batch, build_batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA
-from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, parse_kafka_batch
+from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, parse_kafka_batch, records_in
 from cute_logger.storage.batches.kafka_batch import kafka_parts
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.compaction import kafka_batches
@@ -79,6 +79,15 @@ def test_what_would_outgrow_a_batch_when_compressed_again_is_not_compressed(
     (made,) = rewritten((kafkas(data, 0), b"\0\1"))
     assert len(made.body) <= kafka_batches.BODY_BYTES_MAX
     assert seen([made]) == [(1, 1, b"b", value, [])]
+
+
+def test_a_stored_batch_may_unpack_to_the_whole_limit() -> None:
+    """Released builds have stored such batches, of 4 MiB at most."""
+    data = kafka_batch([(1, b"a", bytes(1000), [])])
+    plain = data[KAFKA_HEADER_SIZE:]
+    batch = parse_kafka_batch(forged(data, records=PACKED[1](plain), attributes=1))
+    assert records_in(batch, len(plain)) == [plain]
+    assert records_in(batch, len(plain) - 1) is None
 
 
 def test_a_hole_goes_to_the_batch_behind_it() -> None:

@@ -13,7 +13,7 @@ from ....common.units import MiB
 from ....replication.errors import BeyondHighWatermark
 from ....replication.state.stream import Stream
 from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import Batch
+from ....storage.batches.batch import BATCH_BYTES_MAX, Batch
 from ....storage.batches.codec import CODEC_KAFKA
 from ....storage.batches.kafka_batch import kafka_parts
 from ....storage.filesystem import Buffer
@@ -115,7 +115,8 @@ class _Reading:
             for part in await _parts_of(batch, found.epochs.of(batch.term))
         ]
         answer |= _bounds_of(result)
-        size = sum(map(len, parts))
+        # A batch counts as the smallest budget at most, or the largest could never be read.
+        size = min(sum(map(len, parts)), BATCH_BYTES_MAX)
         try:
             self._context.answers.take(size, size)
         except Problem:

@@ -20,14 +20,13 @@ from ....storage.batches.kafka import (
 )
 from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
+from ..long_produce import NAMED_MAX
 from ..protocol.errors import INVALID_REQUIRED_ACKS, Refusal, refusal_of
 from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
 """Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
 _INLINE_RECORDS: Final = 200
-_NAMED_MAX: Final = 1_000
-"""Limit of the records that a refusal names; its message has their number."""
 _PAUSE_S: Final = 0.2
 """Delay of the answer to a throttled client, which slows down its retries."""
 
@@ -66,8 +65,12 @@ async def _append(
     answer["log_start_offset"] = replica.reads.find(stream).log_start_offset
     if append.keyless:
         # Only apply refuses it: it may repeat a batch from before the topic was compacted.
-        async with call.broker.context.unpacking:
-            answer["keyless"] = (await asyncio.to_thread(keyless_in, append.body))[:_NAMED_MAX]
+        answer["keyless"] = []
+        if produced.names_left:
+            async with call.broker.context.unpacking:
+                keyless = await asyncio.to_thread(keyless_in, append.body)
+            answer["keyless"] = keyless[: produced.names_left]
+            produced.names_left -= len(answer["keyless"])
     if not batch.is_transactional:
         settle = partial(produced.settle, answer)
         replica.writes.submit_append(append, settle, timeout_s=call.timeout_s)
@@ -107,6 +110,7 @@ class _Produced:
         self.topics: list[Values] = []
         self.open = 1
         """Count of batches without an outcome, plus one until all are queued."""
+        self.names_left = NAMED_MAX
         self.outcome: asyncio.Future[Values | None]
         self.outcome = asyncio.get_running_loop().create_future()
         self._wants_answer = call.fields["acks"] != 0
@@ -120,13 +124,14 @@ class _Produced:
             self._note(answer, outcome)
 
     def _note(self, answer: Values, outcome: Receipt | Exception | None) -> None:
+        keyless = answer.pop("keyless", None)
         if isinstance(outcome, Receipt):
             answer["offset"] = outcome.first_offset
         elif outcome is not None:
             self._refusal = refusal_of(outcome)
             answer |= {"error": self._refusal.number, "message": self._refusal.detail}
-            if isinstance(outcome, InvalidRequest) and "keyless" in answer:
-                wrong = [{"index": number} for number in answer["keyless"]]
+            if isinstance(outcome, InvalidRequest) and keyless is not None:
+                wrong = [{"index": number} for number in keyless]
                 answer |= {"error": INVALID_RECORD, "wrong_records": wrong}
         self.open -= 1
         if self.open:

@@ -15,7 +15,7 @@ from cute_logger.node.kafka.received import Received
 from support.kafka import BY_NAME, batch, kafka, of
 
 KiB, MiB = 1 << 10, 1 << 20
-UNKNOWN_TOPIC, TOO_LARGE = 3, 10
+UNKNOWN_TOPIC, TOO_LARGE, INVALID_RECORD = 3, 10, 87
 
 
 def topic(name: str, *batches: bytes) -> dict[str, Any]:
@@ -120,3 +120,16 @@ async def test_a_client_sends_its_backlog_for_all_partitions_at_once(start_node:
         sent = [await producer.send("orders", bytes(900 * KiB), partition=n) for n in range(12)]
         async with asyncio.timeout(60):
             assert [(await each).offset for each in sent] == [0] * 12
+
+
+@pytest.mark.parametrize("body_bytes_max", [64 * KiB, MiB])
+async def test_an_answer_names_a_thousand_records_at_most(
+    start_node: Any, body_bytes_max: int
+) -> None:
+    node = await start_node(body_bytes_max=body_bytes_max)
+    await node.create("states", **{"cleanup.policy": "compact"})
+    topics = [topic("states", *[batch(*[bytes(100)] * 600)] * 4)]
+    async with kafka(node.config.http) as end:
+        (told,) = (await end.ask("Produce", acks=-1, timeout_ms=30_000, topics=topics))["topics"]
+    named = [(each["error"], len(each["wrong_records"])) for each in told["partitions"]]
+    assert named == [(INVALID_RECORD, count) for count in (600, 400, 0, 0)]
