@@ -70,6 +70,12 @@ async def stored(node: Any) -> str:
     return "".join(record["value"] for record in (await node.read("orders"))["records"])
 
 
+async def make_anew(node: Any) -> None:
+    """Create the topic, unless the running producer's request for metadata has done so."""
+    async with node.http.put(node.url("/v1/streams/orders"), json={"config": {}}) as response:
+        assert response.status in (200, 201)
+
+
 async def while_away(node: Any, change: Callable[[], object]) -> None:
     """Stop the node, change its folder, and start it again."""
     epoch = node.server.broker.topics.leader_epoch("orders")
@@ -88,7 +94,7 @@ async def test_a_topic_is_made_anew(node: Any, clients: Clients) -> None:
     assert await clients.read("c") == "abc"
     position = clients.consumer.position(clients.consumer.assignment())
     await node.call("DELETE", "/v1/streams/orders", status=204)
-    await node.create("orders")
+    await make_anew(node)
     await node.append("orders", *"defg")
     with pytest.raises(KafkaException) as refused:
         await asyncio.to_thread(clients.consumer.commit, offsets=position, asynchronous=False)
@@ -101,7 +107,7 @@ async def test_the_cluster_is_made_anew(node: Any, clients: Clients) -> None:
     await clients.send("abc")
     assert await clients.read("c") == "abc"
     await while_away(node, lambda: shutil.rmtree(node.config.data))
-    await node.create("orders")
+    await make_anew(node)
     await clients.send("defgh", clients.new_producer())
     await clients.send("ij")
     assert await stored(node) == "defghij"
