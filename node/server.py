@@ -97,6 +97,7 @@ class Server:
             self._watching.cancel()
         for transport in list(self._context.non_http):
             transport.close()
+        self.broker.close()
         await self._http.close()
 
 

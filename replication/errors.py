@@ -27,6 +27,7 @@
     │   ├── StreamImmutable      │
     │   ├── ConditionFailed      │
     │   ├── LeaseLost            │
+    │   ├── StaleMember          │
     │   ├── IdempotencyConflict  │ decided in apply or by a read:
     │   ├── UnknownIdempotencyKey│ every replica answers alike
     │   ├── OutOfOrderSequence   │
@@ -248,6 +249,14 @@ class LeaseLost(Refused):
     code = "lease_lost"
 
 
+class StaleMember(Refused):
+    """A Kafka consumer may have lost its partitions. `reason`: it is `unknown`, was `replaced` by
+    another of its instance id, or has an old `generation`.
+    """
+
+    code = "lease_lost"
+
+
 class IdempotencyConflict(Refused):
     code = "idempotency_conflict"
 
@@ -271,8 +280,8 @@ class ProducerExpired(Refused):
 
 
 class TransactionEnded(Refused):
-    """The producer's transaction cannot go on: it was ended, or its records are lost with the
-    leader that held them. `state` is the one it is in.
+    """The producer's transaction cannot go on: it was ended, its records are lost, or a part was
+    refused with Kafka's code `error`. `state` is the one it is in.
     """
 
     code = "condition_failed"

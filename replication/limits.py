@@ -80,6 +80,31 @@ LIMITS: Final[Mapping[str, Limit]] = {
         "remove groups that nobody needs: `cute group rm NAME --idle 30d`",
         most_before=20_000,
     ),
+    "kafka_groups": Limit(
+        10_000,
+        "Kafka groups with members",
+        "No consumer can begin another group.",
+        "stop consumers that nobody needs, or let them read without a group",
+    ),
+    "kafka_members": Limit(
+        32 << 20,
+        "bytes of members of Kafka groups",
+        "No consumer can join. Each counts 3 KiB beside its subscription and its assignment.",
+        "stop consumers that nobody needs, or let each subscribe to fewer topics",
+    ),
+    "kafka_transaction": Limit(
+        4 << 20,
+        "bytes in the open Kafka transaction of producer {producer}",
+        "The next part is refused, and the transaction cannot be committed. Each batch and each"
+        " offset counts 256 bytes more. The limit rises with the largest `max.message.bytes`.",
+        "commit more often",
+    ),
+    "kafka_transactions": Limit(
+        64 << 20,
+        "bytes in all open Kafka transactions",
+        "Producers wait until other transactions end.",
+        "commit more often, or lower `transaction.timeout.ms`",
+    ),
     "open_jobs": Limit(
         200_000,
         "open jobs of group {group} in stream {stream}",

@@ -3,7 +3,9 @@
     replica.writes    append, create a stream, …: on the leader (`NotLeader` says who that is)
     replica.reads     a committed prefix of every stream, on any node
     replica.producers appends that happen once, and their transactions
+    replica.held      the parts of Kafka's open transactions
     replica.groups    consumers' offsets, leases, transactions
+    replica.rosters   the members of Kafka's groups
     replica.jobs      records that a group's workers share
     replica.indexes   secondary indexes and searches
     replica.tokens    clients' access tokens
@@ -27,11 +29,13 @@ from .calls.alarms import LOOK_S, Alarms
 from .calls.backups import Backups
 from .calls.batch_reads import resolve
 from .calls.groups import Groups
+from .calls.held import HeldTransactions
 from .calls.indexes import Indexes
 from .calls.jobs import Jobs
 from .calls.members import HAND_OVER_TIMEOUT_S, Members
 from .calls.producers import Producers
 from .calls.reads import Reads
+from .calls.rosters import Rosters
 from .calls.status import Status
 from .calls.tokens import Tokens
 from .calls.writes import Writes
@@ -68,6 +72,8 @@ class Replica:
         self.writes = Writes(config.limits, self.reads)
         self.producers = Producers(self.writes)
         self.groups = Groups(self.writes, self.reads)
+        self.held = HeldTransactions(self.writes, self.groups)
+        self.rosters = Rosters(self.writes)
         self.jobs = Jobs(self.writes, self.reads, self.groups)
         self.indexes = Indexes(self.writes, self.reads)
         self.tokens = Tokens(self.writes, self.reads)
@@ -121,6 +127,8 @@ class Replica:
             self.writes,
             self.producers,
             self.groups,
+            self.held,
+            self.rosters,
             self.jobs,
             self.indexes,
             self.tokens,

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import logging
 import re
 import zlib
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Coroutine
 from typing import Final, NamedTuple
 from urllib.parse import urlsplit
 
-from ...replication.errors import NoLeader, NotLeader
+from ...replication.errors import NoLeader, NotLeader, ReplicationError
 from ..requests.admission.context import Context
 from ..requests.reads.freshness import before_refusing
 from .groups.coordinator import Coordinator
 from .partitions import Topics
-from .transactions import Transactions
+from .replicated_transactions import ReplicatedTransactions
+from .transactions import Holder, Transactions
 
 logger = logging.getLogger(__name__)
 
 GONE_MS: Final = 10_000
 _LEADER_S: Final = 0.5
+_TAKE_OVER_S: Final = 5.0
 _TOLD_MAX: Final = 1000
 _PORTS: Final = {"http": 80, "https": 443}
 
@@ -50,7 +54,24 @@ class Broker:
         self.coordinator = Coordinator(context)
         context.has_members = self.coordinator.has_members
         self.transactions = Transactions(context)
+        self._replicated = ReplicatedTransactions(context)
+        self._tasks: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
+
+    def close(self) -> None:
+        self.coordinator.close()
+
+    def transactions_of(self, holder: Holder) -> Transactions | ReplicatedTransactions:
+        """Return the keeper of a producer's transaction. One that began in memory ends there."""
+        is_kept = self.context.live_replica().held.are_kept
+        in_memory = not is_kept or self.transactions.is_open(holder)
+        return self.transactions if in_memory else self._replicated
+
+    def start(self, work: Coroutine[None, None, None]) -> None:
+        """Run a part of a request that the next request need not wait for."""
+        task = asyncio.get_running_loop().create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def tell_once(self, text: str) -> None:
         """Log a warning about an unsupported request once, however often clients send it."""
@@ -85,6 +106,16 @@ class Broker:
         """
         await before_refusing(self.context)
         await self.context.live_replica().status.wait_leader(_LEADER_S)
+
+    async def take_over(self) -> None:
+        """Wait briefly if this node leads and has yet to apply what earlier leaders committed.
+
+        Kafka's error for that, COORDINATOR_LOAD_IN_PROGRESS, is fatal in some clients' heartbeats.
+        """
+        replica = self.context.replica
+        if replica is not None and replica.status.is_leader and not replica.writes.knows_all():
+            with contextlib.suppress(ReplicationError):
+                await replica.reads.barrier(timeout_s=_TAKE_OVER_S)
 
     @property
     def is_leading(self) -> bool:

@@ -1,4 +1,4 @@
-"""Transactions, which the leader holds back until their commit writes them as one Raft entry.
+"""Transactions below feature level 6, which the leader holds in memory until their commit.
 
 Readers never see a part of one, and an aborted one leaves nothing behind. The Raft log records that
 a transaction is open and how it ended, so no leader commits one that another leader held in part:
@@ -11,9 +11,9 @@ ask for the commit all the same, since applications need not check each record's
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
-from ...common.units import MiB
 from ...replication.errors import (
     OutOfOrderSequence,
     ProducerExpired,
@@ -21,26 +21,20 @@ from ...replication.errors import (
     Refused,
     TransactionEnded,
 )
+from ...replication.limits import LIMITS
+from ...replication.rosters import Committer
+from ...replication.state.commands import Part
+from ...replication.state.kafka.held import PART_BYTES, REFUSED_MAX, TIMEOUT_MS
 from ...replication.state.producers import KAFKA_SEQUENCES, TransactionState
 from ...replication.types import Append, OffsetCommit, Transaction
 from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 
-HELD_BYTES_MAX: Final = 64 * MiB
-"""Limit of all open transactions together."""
-_PART_BYTES: Final = 256
-"""Overhead counted for each batch and offset, so that many small ones are bounded too."""
 PRODUCERS_MAX: Final = 10_000
 """Limit of producers; beyond it the oldest one without an open transaction is forgotten."""
-TIMEOUT_S: Final = 60.0
-"""Transaction timeout for a producer that registered with another leader."""
 
 Holder: TypeAlias = tuple[int, int]
 """A producer's id and epoch."""
-Part: TypeAlias = tuple[str, int | str]
-"""A batch's stream and sequence, or a group and the stream in which it commits an offset."""
-_REFUSED_MAX: Final = 1_000
-"""Limit of a transaction's refused parts that may be sent again; with more it fails."""
 
 
 class _Producer:
@@ -71,7 +65,7 @@ class Transactions:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        self._budget = Budget("transactions", HELD_BYTES_MAX)
+        self._budget = Budget("transactions", LIMITS["kafka_transactions"].most)
         self._producers: dict[int, _Producer] = {}
         self._term = 0
         """The term in which the producers were registered."""
@@ -86,6 +80,11 @@ class Transactions:
             idle = (key for key, each in self._producers.items() if each.timer is None)
             del self._producers[next(idle, producer_id)]
 
+    def is_open(self, holder: Holder) -> bool:
+        self._check_term()
+        producer = self._producers.get(holder[0])
+        return producer is not None and producer.timer is not None
+
     async def open(
         self, holder: Holder, timeout_s: float, connection: object | None = None
     ) -> None:
@@ -97,7 +96,7 @@ class Transactions:
         self._check_term()
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
-            self.register(holder, TIMEOUT_S)
+            self.register(holder, TIMEOUT_MS / 1000)
             producer = self._producers[holder[0]]
         if producer.timer is not None:
             return
@@ -113,7 +112,7 @@ class Transactions:
         loop = asyncio.get_running_loop()
         producer.timer = loop.call_later(producer.timeout_s, self._drop, holder[0])
 
-    def hold(self, holder: Holder, sequence: int, append: Append) -> None:
+    async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         """Hold a batch until the transaction ends.
 
         Raises ProducerExpired if the transaction is lost, OutOfOrderSequence, Refusal if it gets
@@ -131,17 +130,30 @@ class Transactions:
         producer.sequences[append.stream] = (sequence + append.count) % KAFKA_SEQUENCES
         producer.refused.discard(part)
 
-    def hold_offset(self, holder: Holder, commit: OffsetCommit) -> None:
-        """Hold an offset until the transaction ends. Raises what `hold` raises."""
-        producer = self._open(holder)
-        self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
-        producer.commits[commit.group, commit.stream] = commit
-        producer.refused.discard((commit.group, commit.stream))
-
-    def refuse(
-        self, holder: Holder, part: Part, refusal: Refusal, *, is_final: bool = False
+    async def hold_offsets(
+        self,
+        holder: Holder,
+        commits: Sequence[OffsetCommit],
+        committer: Committer | None,
+        timeout_s: float,
     ) -> None:
-        """Make the transaction fail unless `part` is sent again; with `is_final`, in any case."""
+        """Hold offsets, whose `committer` the coordinator has judged. Raises what `hold` raises."""
+        producer = self._open(holder)
+        for commit in commits:
+            self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
+            producer.commits[commit.group, commit.stream] = commit
+            producer.refused.discard((commit.group, commit.stream))
+
+    async def refuse(
+        self,
+        holder: Holder,
+        parts: list[Part],
+        refusal: Refusal,
+        timeout_s: float,
+        *,
+        is_final: bool = False,
+    ) -> None:
+        """Make the transaction fail unless `parts` come again; with `is_final`, in any case."""
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
             return
@@ -150,8 +162,8 @@ class Transactions:
             return
         if producer.refusal is not None:  # nothing can save it: some clients go on sending
             return
-        producer.refused.add(part)
-        if is_final or refusal.is_final or len(producer.refused) > _REFUSED_MAX:
+        producer.refused.update(parts)
+        if is_final or refusal.is_final or len(producer.refused) > REFUSED_MAX:
             producer.refusal = refusal
 
     def give_up(self, holder: Holder, connection: object) -> None:
@@ -171,7 +183,7 @@ class Transactions:
 
     def _take(self, producer: _Producer, size: int) -> None:
         """Make room for a part of a transaction. Raises Refusal, Problem `throttled`."""
-        size += _PART_BYTES
+        size += PART_BYTES
         if producer.size + size > (limit := self._context.append_bytes_max):
             # Told that a batch is too large, some clients would send it again in parts.
             raise Refusal(

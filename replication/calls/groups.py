@@ -9,12 +9,14 @@ from typing import cast
 
 import msgspec
 import xxhash
+from msgspec.structs import replace
 
 from ...storage.batches.codec import CODEC_KAFKA
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
 from ..errors import BatchTooLarge, InvalidRequest, NotReady
+from ..rosters import Committer
 from ..state.commands import (
     AcquireLease,
     AppendBatch,
@@ -109,13 +111,16 @@ class Groups:
 
     # ---- writes, on the leader
 
-    async def commit_offset(self, commit: OffsetCommit, *, timeout_s: float) -> CommitReceipt:
+    async def commit_offset(
+        self, commit: OffsetCommit, committer: Committer | None = None, *, timeout_s: float
+    ) -> CommitReceipt:
         """Commit a group's offset; the same commit twice is as good as once.
 
         Raises UnknownStream, LeaseLost, ConditionFailed (back, under a lease),
-        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records).
+        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records);
+        StaleMember for a `committer`, which counts from feature level 6 on.
         """
-        command = self._command_of(commit)
+        command = replace(self.command_of(commit), committer=committer)
         return cast("CommitReceipt", await self._writes.call(command, timeout_s))
 
     @property
@@ -137,7 +142,7 @@ class Groups:
         await self._writes.call(command, timeout_s)
 
     async def delete(self, name: str, *, timeout_s: float) -> None:
-        """Forget a group. UnknownGroup; LeaseLost while somebody holds a lease."""
+        """Forget a group. UnknownGroup; LeaseLost while it has a lease or a Kafka consumer."""
         await self._writes.call(DeleteGroup(name, self._writes.wall_ms()), timeout_s)
 
     async def forget_offset(self, group: str, stream: str, *, timeout_s: float) -> None:
@@ -162,7 +167,7 @@ class Groups:
             check_kafka_level(self._machine)
         now_ms = self._writes.wall_ms()
         appends = [batch_of(append, now_ms, None) for append in transaction.appends]
-        commits = [self._command_of(commit) for commit in transaction.commits]
+        commits = [self.command_of(commit) for commit in transaction.commits]
         command = Transact(
             appends,
             commits,
@@ -180,7 +185,7 @@ class Groups:
         receipt = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
         return cast("TransactionReceipt", receipt)
 
-    def _command_of(self, commit: OffsetCommit) -> CommitOffset:
+    def command_of(self, commit: OffsetCommit) -> CommitOffset:
         """Build the command; below feature level 2, raise StreamReplaced in apply's place."""
         stream_id = None
         if commit.stream_id is not None and self._machine.feature_level >= 2:

@@ -44,6 +44,12 @@ def _positions(machine: StateMachine) -> Use | None:
     return Use(count, {"stream": stream}) if machine.feature_level >= 6 else None
 
 
+def _kafka_transaction(machine: StateMachine) -> Use:
+    sizes = ((each.size, each.producer_id) for each in machine.held.by_producer.values())
+    size, producer_id = max(sizes, default=(0, 0))
+    return Use(size, {"producer": str(producer_id)}, machine.held.bytes_max)
+
+
 def _open_jobs(machine: StateMachine) -> Use:
     count, (group, stream) = machine.groups.jobs.fullest()
     return Use(count, {"group": group, "stream": stream})
@@ -96,6 +102,10 @@ def _transactions(machine: StateMachine) -> Use:
 _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "positions": _positions,
     "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
+    "kafka_groups": lambda machine: Use(machine.rosters.living_count),
+    "kafka_members": lambda machine: Use(machine.rosters.size),
+    "kafka_transaction": _kafka_transaction,
+    "kafka_transactions": lambda machine: Use(machine.held.size),
     "open_jobs": _open_jobs,
     "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
     "tokens": lambda machine: Use(len(machine.tokens)),

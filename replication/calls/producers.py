@@ -1,7 +1,7 @@
 """Idempotent producers and their transactions.
 
-Nothing of a transaction is in the log before it is committed. A front end on the leader holds the
-appends and offsets of a producer, and then has them written in one entry:
+From feature level 6 on the replicated state holds a transaction's parts (`held.py`). Below it a
+front end on the leader holds them, and then has them written in one entry:
 
     begin     before the first of them is held
     commit    `replica.groups.transact`, with `Transaction.producer`
@@ -41,6 +41,7 @@ class Producers:
         *,
         held: tuple[int, int] | None = None,
         is_kafka: bool = False,
+        transaction_ms: int = 0,
         timeout_s: float,
     ) -> tuple[int, int]:
         """Return a producer's id and epoch. A name in use gets its next epoch, fencing the last.
@@ -50,7 +51,9 @@ class Producers:
         """
         if held is not None:
             check_kafka_level(self._engine.machine)
-        command = RegisterProducer(name, self._writes.wall_ms(), held, is_kafka)
+        command = RegisterProducer(
+            name, self._writes.wall_ms(), held, is_kafka=is_kafka, transaction_ms=transaction_ms
+        )
         return cast("tuple[int, int]", await self._writes.call(command, timeout_s))
 
     def check_name(self, producer_id: int, name: str) -> None:

@@ -233,7 +233,7 @@ class Writes:
         deadline: float,
     ) -> Guard | UnlessRepeat:
         """Check the conditions now, and return the guard that judges the command in its turn."""
-        machine, knew_all = self._engine.machine, self._knows_all()
+        machine, knew_all = self._engine.machine, self.knows_all()
         try:
             self.check_intake()
             async with asyncio.timeout_at(deadline):
@@ -242,7 +242,7 @@ class Writes:
                     self._reads.searches,
                     command,
                     conditions,
-                    knows_all=self._knows_all,
+                    knows_all=self.knows_all,
                 )
         except TimeoutError:
             raise Throttled("its conditions could not be judged in time") from None
@@ -255,9 +255,9 @@ class Writes:
     def _unless_repeat(
         self, command: Command, judge_new: Callable[[], Refused | Verdict]
     ) -> UnlessRepeat:
-        return UnlessRepeat(command, judge_new, self._engine.machine, knows_all=self._knows_all)
+        return UnlessRepeat(command, judge_new, self._engine.machine, knows_all=self.knows_all)
 
-    def _knows_all(self) -> bool:
+    def knows_all(self) -> bool:
         """Return whether every entry that is not applied yet was proposed here, in this term."""
         core = self._engine.core
         return core.is_leader and self._engine.machine.applied_term == core.term()

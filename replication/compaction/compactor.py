@@ -28,7 +28,8 @@ from ..raft.messages import RepairData, RepairRead
 from ..repair.repairs import Repairs
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
-from ..state.commands import CompactedRun, CompactStream
+from ..state.commands import CompactStream
+from ..state.compacted_run import CompactedRun
 from ..state.segment_table import SegmentRow
 from .fetched_segment import FetchedSegment
 from .merging import Outcome, PassWork, RunWork, Step, or_damage

@@ -16,7 +16,7 @@ from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ...storage.log.log import Log
 from ...storage.segments.names import SegmentName
 from ..disk.stream_files import StreamFiles
-from ..state.commands import CompactedRun
+from ..state.compacted_run import CompactedRun
 from .schedule import Pass
 
 STEP_BYTES = 64 << 10

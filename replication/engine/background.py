@@ -39,6 +39,8 @@ logger = logging.getLogger(__name__)
 PERIOD_S = 0.02
 KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
+_TICK_SOON_S = 0.2
+"""Period of those ticks while a transaction's time is over."""
 RELIEVE_S = 3.0
 """Time for which a leader's disk alone may be short of room before it hands over. If the others'
 were short too, they would have said so by then.
@@ -158,7 +160,13 @@ class Background:
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
 
     def _keep_time(self, now: float) -> None:
-        """Propose a `Tick` now and then: after a restart of all nodes only the log has the time."""
+        """Propose a `Tick` now and then: after a restart of all nodes only the log has the time.
+
+        A transaction times out by a `Tick`, too.
+        """
+        held = self._machine.held
+        if held.by_producer and held.due_at <= self._clocks.log_ms():
+            self._tick_at = min(self._tick_at, now + _TICK_SOON_S)
         if now >= self._tick_at and self._machine.feature_level >= 2:
             self._tick_at = now + KEEP_TIME_S
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)

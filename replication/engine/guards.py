@@ -22,7 +22,7 @@ from ...storage.batches.batch import BODY_BYTES_MAX, Batch
 from ...storage.batches.codec import unpack
 from ...storage.batches.record import StoredRecord, decode_rows
 from ..errors import ConditionFailed, Refused
-from ..state.commands import AppendBatch, Command, Transact
+from ..state.commands import AppendBatch, Command, EndTransaction, HoldBatch, Transact
 from ..state.machine import StateMachine
 from ..state.recent import Recent
 from ..state.repeats import FirstReceipt, may_be_repeat
@@ -127,7 +127,7 @@ class Guard:
             if found is not Verdict.HOLDS:
                 return found
         for number, command in ahead:
-            for append in _appends_of(command):
+            for append in _appends_of(command, self._machine):
                 if any(watch.is_broken_by(append) for watch in self._watches):
                     return Verdict.WAIT
             self.cleared = number
@@ -183,7 +183,11 @@ def condition_failed(offset: int, part_index: int | None) -> ConditionFailed:
     return failed
 
 
-def _appends_of(command: Command) -> Sequence[AppendBatch]:
+def _appends_of(command: Command, machine: StateMachine) -> Sequence[AppendBatch]:
+    if isinstance(command, HoldBatch):  # its commit may follow before it is applied
+        return (command.append,)
+    if isinstance(command, EndTransaction):
+        return machine.held.appends_of(command.producer[0])
     if isinstance(command, AppendBatch):
         return (command,)
     return command.appends if isinstance(command, Transact) else ()

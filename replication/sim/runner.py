@@ -21,6 +21,7 @@ from .clients.aging_appenders import AgingAppender
 from .clients.callers import STREAMS, Appender, StreamOwner
 from .clients.claimers import Claimer
 from .clients.consumers import Consumer
+from .clients.copiers import Copier
 from .clients.index_users import IndexUser
 from .clients.keyed_appenders import KeyedAppender
 from .clients.operators import Operator
@@ -140,6 +141,8 @@ class Simulation:
             yield Worker(world, Random(f"worker {number} {seed}"), number)
         if seed % 3 == 2:
             yield Transactor(world, Random(f"transactor {seed}"), self._history)
+        if seed % 3 == 1:
+            yield Copier(world, Random(f"copier {seed}"), self._history)
         if world.mode.has_indexes:
             yield IndexUser(world, Random(f"indexes {seed}"))
         if world.mode.has_operator:
@@ -312,8 +315,8 @@ class Simulation:
             )
             for name, stream in sorted(machine.streams.items())
         }
-        tables = (machine.producers, groups, groups.jobs, machine.transactions)
-        return streams, groups.meta(), [table.dump() for table in tables]
+        tables = (machine.producers, groups, groups.jobs, machine.transactions, machine.held)
+        return streams, groups.meta(), machine.rosters.by_group, [each.dump() for each in tables]
 
     def _batches(self, node: SimNode) -> dict[str, list[Batch]]:
         """Read and check all batches of all streams from a node's files."""

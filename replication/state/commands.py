@@ -16,16 +16,15 @@ from typing import Annotated, TypeAlias
 import msgspec
 from msgspec import Meta
 
-from ...storage.batches.batch import BATCH_HEADER_SIZE, BODY_BYTES_MAX
+from ...storage.batches.batch import BODY_BYTES_MAX
 from ...storage.batches.codec import CODEC_NONE
-from ...storage.log.state import Digest
 from ...storage.numbers import NUMBER_MAX, Number
-from ...storage.segments.names import SegmentName
-from ...storage.segments.offset_index import POSITION_MAX
 from ..errors import BadEntry, InvalidRequest
 from ..levels import Level
 from ..partitions import PARTITIONS_MAX
+from ..rosters import Committer, Roster
 from ..types import DoneJobs, LeasedJobs, ReturnedJobs
+from .compacted_run import CompactedRun
 from .tokens import Token
 
 Timestamp: TypeAlias = Annotated[int, Meta(ge=-NUMBER_MAX - 1, le=NUMBER_MAX)]
@@ -39,6 +38,8 @@ _Codec: TypeAlias = Annotated[int, Meta(ge=0, le=2**8 - 1)]
 _Partitions: TypeAlias = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
 _Holder: TypeAlias = tuple[Number, _Epoch]
 """A producer's id and epoch."""
+Part: TypeAlias = tuple[str, int | str]
+"""A batch's stream and sequence, or a group and the stream in which it commits an offset."""
 
 
 class AppendBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -83,6 +84,8 @@ class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):
     """Id and epoch that the producer must still hold to get the next. From feature level 5 on."""
     is_kafka: bool = False
     """True if a new id is to tell of its cluster. From feature level 6 on."""
+    transaction_ms: Number = 0
+    """Timeout of the producer's transactions; 0 if it names none. From feature level 6 on."""
 
 
 class InitCluster(msgspec.Struct, frozen=True, array_like=True, tag=5):
@@ -122,6 +125,8 @@ class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
     """Leader epoch of the record before the offset, if the consumer says it."""
     may_be_ahead: bool = False
     """True if the offset may lie beyond the stream's end."""
+    committer: Committer | None = None
+    """The Kafka consumer that commits; `Transact` ignores it. From feature level 6 on."""
 
 
 class AcquireLease(msgspec.Struct, frozen=True, array_like=True, tag=9):
@@ -164,42 +169,6 @@ class Transact(msgspec.Struct, frozen=True, array_like=True, tag=12):
     """Jobs that the transaction finishes. From feature level 4 on."""
     producer: _Holder | None = None
     """The producer whose open transaction this commits. From feature level 5 on."""
-
-
-class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive sealed segments that become one, and the leader's result for them.
-
-    Every node makes the same of the same segments and bitmap. Size, records and digests are there
-    to compare.
-    """
-
-    inputs: Annotated[list[SegmentName], Meta(min_length=1)]
-    end_offset: Number
-    """Offset at which the last input ends."""
-    bitmap: bytes = msgspec.field(name="mask")  # as dumps name it
-    """Bitmap of kept records, packed by `storage.compaction.bitmap`."""
-    size_bytes: Annotated[int, Meta(ge=BATCH_HEADER_SIZE, le=POSITION_MAX)]
-    records: Number
-    digest: Digest
-    """Digest of the new segment's last batch."""
-    bridge: Digest
-    """Chain digest that the batch after the run carries."""
-    first_offset: Number = 0
-    """Offset of the first kept record; 0 if there is none, or an older build does not say."""
-
-    @property
-    def base_offset(self) -> int:
-        return self.inputs[0].base_offset
-
-    @property
-    def generation(self) -> int:
-        """Generation of the new segment."""
-        return 1 + max(name.generation for name in self.inputs)
-
-    @property
-    def name(self) -> SegmentName:
-        """Name of the new segment."""
-        return SegmentName(self.base_offset, self.generation)
 
 
 class CompactStream(msgspec.Struct, frozen=True, array_like=True, tag=13):
@@ -329,6 +298,47 @@ class ForgetOffset(msgspec.Struct, frozen=True, array_like=True, tag=26):
     timestamp: Timestamp
 
 
+class PutGroup(msgspec.Struct, frozen=True, array_like=True, tag=30):
+    """Replace the roster of a Kafka group. From feature level 6 on, as are the next four."""
+
+    name: str
+    roster: Roster
+    removed: list[str] | None
+    """Ids of the members that go, if `roster` has only the new and changed ones; else None."""
+    timestamp: Timestamp
+
+
+class HoldBatch(msgspec.Struct, frozen=True, array_like=True, tag=31):
+    producer: _Holder
+    sequence: Number
+    append: AppendBatch
+    timestamp: Timestamp
+
+
+class HoldOffsets(msgspec.Struct, frozen=True, array_like=True, tag=32):
+    producer: _Holder
+    commits: list[CommitOffset]
+    timestamp: Timestamp
+
+
+class RefuseParts(msgspec.Struct, frozen=True, array_like=True, tag=33):
+    producer: _Holder
+    parts: list[Part]
+    error: tuple[int, str]
+    is_final: bool
+    timestamp: Timestamp
+
+
+class EndTransaction(msgspec.Struct, frozen=True, array_like=True, tag=34):
+    """Commit or abort the transaction whose parts are held (`kafka/held.py`)."""
+
+    producer: _Holder
+    commits: bool
+    is_begun: bool
+    """True if the producer began one since its last ended: it counts even without parts."""
+    timestamp: Timestamp
+
+
 Command: TypeAlias = (
     AppendBatch
     | CreateStream
@@ -355,6 +365,11 @@ Command: TypeAlias = (
     | AddPartitions
     | MarkTransaction
     | ForgetOffset
+    | PutGroup
+    | HoldBatch
+    | HoldOffsets
+    | RefuseParts
+    | EndTransaction
 )
 
 _encoder = msgspec.msgpack.Encoder()

@@ -7,7 +7,8 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from ...storage.batches.batch import Batch
-from .commands import CompactedRun, EndSegment
+from .commands import EndSegment
+from .compacted_run import CompactedRun
 from .recent import Recent
 from .stream import Stream
 

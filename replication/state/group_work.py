@@ -1,8 +1,8 @@
-"""Apply's handlers for groups: offsets, leases and jobs."""
+"""Apply's handlers for groups: offsets, leases, rosters and jobs."""
 
 from __future__ import annotations
 
-from ..errors import Refused, unknown_stream
+from ..errors import LeaseLost, Refused, UnknownGroup, unknown_stream
 from ..levels import FIRST_LEVEL
 from ..types import CommitReceipt, DoneJobs, LeasedJobs, LeaseGrant, TakenJobs
 from .commands import (
@@ -12,12 +12,14 @@ from .commands import (
     DeleteGroup,
     ForgetOffset,
     OfferJobs,
+    PutGroup,
     ReleaseLease,
     WorkJobs,
 )
 from .file_work import FileWork
 from .groups import GroupTable
 from .jobs.queue import JobQueue, later
+from .kafka.rosters import RosterTable
 from .producers import ProducerTable
 from .recent import Recent
 from .stream import Stream
@@ -33,6 +35,7 @@ class GroupWork(FileWork):
         self.log_time = 0
         """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
         self.groups = GroupTable()
+        self.rosters = RosterTable()
         self.producers = ProducerTable()
         self.changed: set[str] = set()
         """Names of streams, and `jobs_name`s, that changed since the engine last woke readers."""
@@ -51,6 +54,7 @@ class GroupWork(FileWork):
         self.groups.tick(self._lease_time(command))
         refusal = stream.refusal_of_commit(command, term)
         refusal = refusal or self.groups.refusal_of(command, stream.next_offset)
+        refusal = self.rosters.refusal_of(command.group, command.committer) or refusal
         return refusal or self.groups.commit(command, stream, index, term)
 
     def _acquire(self, command: AcquireLease, index: int, term: int) -> LeaseGrant | Refused:
@@ -68,7 +72,15 @@ class GroupWork(FileWork):
 
     def _delete_group(self, command: DeleteGroup, index: int, term: int) -> Refused | None:
         self.groups.tick(self._lease_time(command))
-        return self.groups.delete(command.name)
+        if self.rosters.has_members(command.name):
+            return LeaseLost(f"the group {command.name} has consumers: stop them first")
+        refusal = self.groups.delete(command.name)
+        if isinstance(refusal, UnknownGroup | None) and self.rosters.forget(command.name):
+            return None
+        return refusal
+
+    def _put_group(self, command: PutGroup, index: int, term: int) -> Refused | None:
+        return self.rosters.put(command)
 
     def _forget_offset(self, command: ForgetOffset, index: int, term: int) -> Refused | None:
         self.groups.tick(self._lease_time(command))

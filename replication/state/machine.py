@@ -20,6 +20,7 @@ from ..errors import (
     Refused,
     unknown_stream,
 )
+from ..kafka_ids import kafka_base
 from ..raft.members import Config
 from ..types import Receipt, TransactionReceipt
 from . import settings as policy
@@ -39,11 +40,16 @@ from .commands import (
     DeleteToken,
     DropIndex,
     EndSegment,
+    EndTransaction,
     ForgetOffset,
+    HoldBatch,
+    HoldOffsets,
     InitCluster,
     MarkTransaction,
     OfferJobs,
+    PutGroup,
     RaiseLevel,
+    RefuseParts,
     RegisterProducer,
     ReleaseLease,
     Tick,
@@ -55,7 +61,8 @@ from .commands import (
 from .dedupe import Appended
 from .file_work import FileWork
 from .group_work import GroupWork
-from .producers import KAFKA_EPOCH_MAX, TransactionState, kafka_base
+from .kafka.held import HeldTable
+from .producers import KAFKA_EPOCH_MAX, TransactionState
 from .recent import Recent
 from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt
 from .stream import Stream
@@ -80,6 +87,9 @@ class StateMachine(StreamWork):
         """The members as of the applied index; None until the log names some."""
         self.members_index = 0
         self.transactions = TransactionTable()
+        self.held = HeldTable(
+            self.streams, self.producers, self.rosters, lambda: self.append_bytes_max
+        )
         self.tokens = TokenTable()
 
     def apply(self, index: int, term: int, command: memoryview | None) -> list[Any]:
@@ -104,6 +114,10 @@ class StateMachine(StreamWork):
         if self.feature_level < 6:
             return
         self.producers.fork(index)
+        self.held.lose_all()
+        # Kafka's consumers join again, and so go back to the offsets that this data has.
+        for group in list(self.rosters.by_group):
+            self.rosters.forget(group)
         for name, stream in self.streams.items():
             epoch = self.first_epochs.of(name, timestamp)
             stream.epochs = stream.epochs.forked(term, epoch, stream.next_offset)
@@ -211,13 +225,34 @@ class StateMachine(StreamWork):
         if self.feature_level < 5:
             return self.producers.register(command.name, self.log_time)
         base = kafka_base(self.cluster_id) if command.is_kafka and self.feature_level >= 6 else 0
-        return self.producers.register(
+        holder = self.producers.register(
             command.name, self.log_time, command.held, epoch_max=KAFKA_EPOCH_MAX, base=base
         )
+        if self.feature_level >= 6 and not isinstance(holder, Refused):
+            producer = self.producers[holder[0]]
+            producer.timeout_ms = command.transaction_ms
+            if producer.transaction is TransactionState.NONE:  # else this is a repeat
+                self.held.drop(holder[0])
+        return holder
 
     def _mark_transaction(self, command: MarkTransaction, index: int, term: int) -> Refused | None:
         state = TransactionState.OPEN if command.is_open else TransactionState.ABORTED
         return self.producers.mark(command.producer, state, self.log_time)
+
+    def _hold_batch(self, command: HoldBatch, index: int, term: int) -> Refused | None:
+        return self.held.hold_batch(command, index, term, self.log_time)
+
+    def _hold_offsets(self, command: HoldOffsets, index: int, term: int) -> Refused | None:
+        return self.held.hold_offsets(command, self.log_time)
+
+    def _refuse_parts(self, command: RefuseParts, index: int, term: int) -> None:
+        self.held.refuse(command, self.log_time)
+
+    def _end_transaction(
+        self, command: EndTransaction, index: int, term: int
+    ) -> TransactionReceipt | Refused | None:
+        ended = self.held.end(command, index, self.log_time)
+        return self._transact(ended, index, term) if isinstance(ended, Transact) else ended
 
     def _create_token(self, command: CreateToken, index: int, term: int) -> Refused | None:
         return self.tokens.create(command.token, command.timestamp, self.feature_level)
@@ -234,6 +269,8 @@ class StateMachine(StreamWork):
 
     def _tick(self, command: Tick, index: int, term: int) -> None:
         self.log_time = max(self.log_time, command.timestamp)
+        if self.log_time >= self.held.due_at:
+            self.held.expire(self.log_time)
 
     def _begin_log_time(self, now: int) -> None:
         """Start log time at `now`, and move back what a fast clock dated later, so that it ages."""
@@ -281,4 +318,9 @@ class StateMachine(StreamWork):
         AddPartitions: StreamWork._add_partitions,
         MarkTransaction: _mark_transaction,
         ForgetOffset: GroupWork._forget_offset,
+        PutGroup: GroupWork._put_group,
+        HoldBatch: _hold_batch,
+        HoldOffsets: _hold_offsets,
+        RefuseParts: _refuse_parts,
+        EndTransaction: _end_transaction,
     }

@@ -9,9 +9,9 @@ ids differ from cluster to cluster. Where this table cannot know a producer's co
 never met or forgot the producer, a stream was deleted, or the data was restored, it takes the
 producer's word for it. Elsewhere a gap means that a batch was refused, and nothing may overtake it.
 
-A producer with a name may put its appends and commits into transactions. The leader holds them
-until they are committed together (`Transact`); this table has the newest one's state, so that the
-next leader knows one that was lost from one that is done.
+A producer with a name may put its appends and commits into transactions. They are held until they
+are committed together (`kafka/held.py`); this table has the newest one's state, which tells one
+that was lost from one that is done.
 """
 
 from __future__ import annotations
@@ -22,7 +22,6 @@ from enum import IntEnum
 from typing import Final, TypeAlias
 
 import msgspec
-from xxhash import xxh3_64_intdigest
 
 from ..errors import (
     IdempotencyConflict,
@@ -32,6 +31,7 @@ from ..errors import (
     fenced,
     out_of_order,
 )
+from ..kafka_ids import KAFKA_IDS
 from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
 from .dedupe import Appended
@@ -45,8 +45,6 @@ IMPLICIT_ID_LEAD: Final = 1_000_000
 """Distance ahead of the counter within which a producer may choose its own id."""
 KAFKA_SEQUENCES: Final = 2**31
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
-KAFKA_IDS: Final = 2**51
-"""The lowest id that tells of its cluster. All stay below 2**53, which JSON keeps exactly."""
 
 Sent: TypeAlias = tuple[tuple[int, Appended], ...]
 """Sequences and receipts of the newest batches for one stream, the oldest first."""
@@ -80,6 +78,7 @@ class Producer:
         "last_seen",
         "name",
         "streams",
+        "timeout_ms",
         "transaction",
     )
 
@@ -89,6 +88,8 @@ class Producer:
         self.last_seen = last_seen
         self.streams: dict[int, Sent] = {}
         self.transaction = TransactionState.NONE
+        self.timeout_ms = 0
+        """Timeout of its transactions; 0 if it named none, or did so below feature level 6."""
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the one before."""
         self.gaps_before = 0
@@ -117,6 +118,9 @@ class ProducerTable:
 
     def __len__(self) -> int:
         return len(self._producers)
+
+    def __getitem__(self, producer_id: int) -> Producer:
+        return self._producers[producer_id]
 
     @property
     def oldest_at(self) -> int:
@@ -346,6 +350,7 @@ class ProducerTable:
                     producer.transaction,
                     producer.is_renewed,
                     producer.gaps_before,
+                    producer.timeout_ms,
                 ),
                 producer.streams.copy(),
             )
@@ -357,7 +362,7 @@ class ProducerTable:
         for row in rows:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
-            producer.gaps_before = row.gaps_before
+            producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
             producer.streams = dict(row.streams)
             self.pair_count += len(producer.streams)
             self._producers[row.id] = producer
@@ -376,6 +381,7 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     transaction: TransactionState = TransactionState.NONE
     is_renewed: bool = False
     gaps_before: int = 0
+    timeout_ms: int = 0
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]
@@ -386,8 +392,3 @@ def producer_rows(dumped: Copy) -> Iterator[ProducerRow]:
     """Yield the checkpoint's rows. With up to 200,000 streams this takes a while."""
     for row, streams in dumped:
         yield msgspec.structs.replace(row, streams=list(streams.items()))
-
-
-def kafka_base(cluster_id: str | None) -> int:
-    """Return the number from which a cluster counts the ids of Kafka's producers."""
-    return KAFKA_IDS + xxh3_64_intdigest(str(cluster_id).encode()) % KAFKA_IDS

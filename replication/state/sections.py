@@ -22,11 +22,14 @@ from ...storage.numbers import Number
 from ..epochs import Epochs, FirstEpochs
 from ..levels import FIRST_LEVEL, Level
 from ..raft.members import Config
-from .commands import CompactedRun, Timestamp
+from .commands import Timestamp
+from .compacted_run import CompactedRun
 from .dedupe import Appended
 from .groups import GroupMeta
 from .index_definitions import IndexDefinition
 from .jobs import JobRows, sections_of
+from .kafka.held import Held
+from .kafka.rosters import RosterRows, roster_sections
 from .machine import StateMachine
 from .positions import Row as GroupRow
 from .positions import rows_of
@@ -135,6 +138,8 @@ Section: TypeAlias = (
     | IndexRows
     | TokenRows
     | JobRows
+    | RosterRows
+    | Held
 )
 _decoder: msgspec.msgpack.Decoder[Section] = msgspec.msgpack.Decoder(Section)
 
@@ -167,6 +172,8 @@ class Snapshot:
         self._group_meta = machine.groups.meta()
         self._groups = machine.groups.dump()
         self._jobs = machine.groups.jobs.dump()
+        self._rosters = machine.rosters.by_group.copy()
+        self._held = machine.held.dump()
         self._transactions = machine.transactions.dump()
         self._tokens = machine.tokens.dump()
         self._indexes = IndexRows(
@@ -198,6 +205,8 @@ class Snapshot:
         for groups in _chunks(rows_of(self._groups)):
             yield _encoder.encode(GroupRows(groups))
         yield from map(_encoder.encode, sections_of(self._jobs))
+        yield from map(_encoder.encode, roster_sections(self._rosters))
+        yield from map(_encoder.encode, self._held)
         for transactions in _chunks(self._transactions):
             yield _encoder.encode(TransactionRows(transactions))
         if self._indexes.next_index_id > 1:
@@ -216,6 +225,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
     tables: dict[type[Section], Callable[[list[Any]], None]] = {
         GroupRows: machine.groups.load,
         JobRows: machine.groups.jobs.load,
+        RosterRows: machine.rosters.load,
         TransactionRows: machine.transactions.load,
         TokenRows: machine.tokens.load,
     }
@@ -244,6 +254,8 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             producers.extend(section.rows)
         elif isinstance(section, GroupMeta):
             machine.groups.load_meta(section)
+        elif isinstance(section, Held):
+            machine.held.load(section)
         elif isinstance(section, IndexRows):
             indexes = section
         else:

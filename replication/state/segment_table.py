@@ -19,7 +19,7 @@ from ...storage.batches.batch import Batch
 from ...storage.log.state import Compacted, LogState
 from ...storage.segments.names import SegmentName
 from ...storage.segments.offset_index import POSITION_MAX, RELATIVE_OFFSET_MAX
-from .commands import CompactedRun
+from .compacted_run import CompactedRun
 
 
 class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):

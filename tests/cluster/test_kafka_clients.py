@@ -13,3 +13,4 @@ def test_nothing_is_lost_or_doubled(cute_cluster: CuteCluster) -> None:
         found = work.judge(log)
         assert found["numbers"] > 0
         assert [found[figure] for figure in MUST_BE_0] == [0, 0], (name, found, work.troubles)
+    assert works["kafka-python"].joined.numbers.total() == 1, "it joined again"

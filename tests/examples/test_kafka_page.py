@@ -6,9 +6,13 @@ import os
 import re
 import subprocess
 import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from kafka.admin import KafkaAdminClient
 
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
@@ -22,7 +26,7 @@ DEADLINE_S = 60
 
 def test_its_programs_run(cute_cluster: CuteCluster) -> None:
     address = cute_cluster.urls[0].removeprefix("http://")
-    producing, consuming, creating, packing, placing = (
+    producing, consuming, _, creating, packing, placing = (
         [sys.executable, "-P", "-W", "ignore", "-c", program.replace("localhost:8101", address)]
         for program in PROGRAMS
     )
@@ -38,6 +42,45 @@ def test_its_programs_run(cute_cluster: CuteCluster) -> None:
             assert reading.stdout is not None
             assert told in reading.stdout
             reading.terminate()
+
+
+def test_its_copier_copies_once_through_a_rebalance_and_a_failover(
+    cute_cluster: CuteCluster,
+) -> None:
+    nodes = ",".join(url.removeprefix("http://") for url in cute_cluster.urls)
+    program = PROGRAMS[2].replace("localhost:8101", nodes)
+    log, sent, deadline = cute_cluster.client(), [], time.monotonic() + 2 * DEADLINE_S
+    log.create_stream("orders", partitions=2)
+    log.create_stream("copies")
+    admin = KafkaAdminClient(bootstrap_servers=nodes.split(","))
+
+    def feed_until(condition: Callable[[], bool]) -> None:
+        while not condition():
+            assert time.monotonic() < deadline
+            sent.append(b"%d" % len(sent))
+            log.produce(("orders", "orders@1")[len(sent) % 2], sent[-1])
+            time.sleep(0.05)
+
+    def copied() -> list[bytes | None]:
+        return [record.value for record in log.read_iter("copies", consistency="linearizable")]
+
+    def member_count() -> int:
+        group = admin.describe_groups(["copier"])["copier"]
+        return len(group["members"]) if group["group_state"] == "Stable" else 0
+
+    with ExitStack() as stack:
+        for count in (1, 2):
+            copier = stack.enter_context(subprocess.Popen([sys.executable, "-P", "-c", program]))
+            stack.callback(copier.kill)
+            feed_until(lambda count=count: member_count() == count and bool(copied()))
+        admin.close()  # it would leak its socket to the dead node
+        cute_cluster.restart(cute_cluster.kill_leader())
+        enough = len(sent) + 10
+        feed_until(lambda: len(sent) == enough)
+        while set(copied()) != set(sent):
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        assert len(copied()) == len(sent)
 
 
 def test_its_javascript_runs(cute_cluster: CuteCluster) -> None:

@@ -16,12 +16,12 @@ from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import (
     AlterStream,
-    CompactedRun,
     CompactStream,
     CreateStream,
     DeleteStream,
     TrimStream,
 )
+from cute_logger.replication.state.compacted_run import CompactedRun
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.retention import kept_from

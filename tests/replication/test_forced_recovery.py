@@ -13,9 +13,10 @@ from cute_logger.replication.engine.forced_recovery import EVENTS, NotConfirmed,
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.inspection.survey import Survey, survey
 from cute_logger.replication.raft.members import Config, Member, bootstrapped_anew
+from cute_logger.replication.rosters import MemberRow, Roster
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
-from support.replicas import FAST, Cluster, MakeCluster, until
+from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
 
 
 def look_at(cluster: Cluster, name: str) -> Survey:
@@ -163,3 +164,27 @@ async def test_only_who_names_the_cluster_may(make_cluster: MakeCluster) -> None
     with pytest.raises(NotConfirmed):
         force_n1(cluster, "another")
     assert look_at(cluster, "n1") == before
+
+
+async def test_kafkas_members_join_again_and_its_producers_abort(make_cluster: MakeCluster) -> None:
+    """Also one without an open transaction here: the first parts of its next one may be lost."""
+    cluster = await make_cluster(timing=FAST)
+    await cluster.append(b"a")
+    leader = await cluster.leader()
+    append = await kafka_append_of(leader, b"held")
+    busy, idle = [
+        await leader.producers.register(name, transaction_ms=60_000, timeout_s=60)
+        for name in ("busy", "idle")
+    ]
+    roster = Roster(1, members={"a": MemberRow("a", None, "", "", 60_000, 60_000, {})})
+    await leader.rosters.put("g", roster, after=None, timeout_s=60)
+    await leader.held.hold(busy, 0, append, timeout_s=60)
+    await cluster.values("n1")
+    for name in ("n1", "n2", "n3"):
+        await cluster.crash(name)
+    force_n1(cluster)
+    config = ReplicaConfig("n1", str(cluster.folder_of("n1")), cluster.addresses["n1"], {})
+    with closing(open_folder(config, OS_FILES)) as recovered:
+        machine = recovered.machine
+        assert (machine.rosters.by_group, machine.held.size) == ({}, 0)
+        assert [machine.held.is_lost(each) for each in (busy, idle)] == [True, True]

@@ -12,7 +12,15 @@ import xxhash
 from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
 from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict, Watch
 from cute_logger.replication.errors import ConditionFailed, DiskFull
-from cute_logger.replication.state.commands import AppendBatch, CreateStream, DeleteStream, Transact
+from cute_logger.replication.state.commands import (
+    AppendBatch,
+    CreateStream,
+    DeleteStream,
+    EndTransaction,
+    HoldBatch,
+    RegisterProducer,
+    Transact,
+)
 from cute_logger.storage.batches.codec import CODECS, pack
 from cute_logger.storage.batches.record import Record, encode_records
 from support.applied import Applied
@@ -131,6 +139,17 @@ def test_of_two_in_one_turn_one_succeeds(leader: Leader) -> None:
         leader.apply()
     kinds = [type(outcome).__name__ for (outcome,) in outcomes]
     assert kinds == ["Receipt", "ConditionFailed", "ConditionFailed"]
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+def test_the_commit_of_held_batches_counts(leader: Leader, is_held: bool) -> None:
+    producer = leader.applied(RegisterProducer("till", 0))
+    (leader.applied if is_held else leader.add)(HoldBatch(producer, 0, append(b"k"), 0))
+    leader.add(EndTransaction(producer, True, False, 0))
+    outcome = leader.add(append(b"k"), guarded=True)
+    while leader.propose() or leader.under_way:
+        leader.apply()
+    assert isinstance(outcome[0], ConditionFailed)
 
 
 def test_a_transaction_under_way_counts(leader: Leader) -> None:

@@ -11,6 +11,8 @@ from kafka.record.default_records import DefaultRecordBatchBuilder
 
 from cute_logger.node.kafka.protocol.envelope import answer_of, bytes_of
 from cute_logger.node.kafka.protocol.messages import MESSAGES, Message
+from cute_logger.replication.engine import engine
+from cute_logger.replication.levels import NEWEST_LEVEL
 
 DEADLINE_S = 60.0
 BY_NAME = {message.name: message for message in MESSAGES.values()}
@@ -77,3 +79,10 @@ def one(topics: list[dict[str, Any]]) -> dict[str, Any]:
 def of(topic: str, **partition: Any) -> list[dict[str, Any]]:
     """Return what a request says of the first partition of a topic."""
     return [{"name": topic, "partitions": [{"index": 0} | partition]}]
+
+
+async def raise_level(node: Any) -> None:
+    """Let the fixture `old_node` go on to the newest feature level."""
+    engine.NEWEST_LEVEL = node.replica.writes._engine.level = NEWEST_LEVEL
+    await node.create("raised")  # any command makes the leader look
+    await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)

@@ -1,29 +1,39 @@
-"""The coordinator of all consumer groups, which is the Raft leader."""
+"""The coordinator of all consumer groups, which is the Raft leader.
+
+A node that begins to lead takes the groups over from their replicated rosters, and gives each
+member a whole session. Below feature level 6 there are no rosters: members join again at each new
+leader, and the groups are written as they are when the level rises.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
-from ....common.units import MiB
+from ....replication.errors import ReplicationError
+from ....replication.limits import LIMITS
+from ....replication.rosters import Committer, Roster
 from ...requests.admission.context import Budget, Context
 from ...requests.problems import Problem
 from ..protocol.errors import (
     GROUP_FULL,
     NON_EMPTY_GROUP,
     NOT_COORDINATOR,
+    REBALANCE_IN_PROGRESS,
     Refusal,
 )
-from .group import EMPTY, Group
+from .draft import Draft
+from .group import EMPTY, SYNCING, Group
 
-MEMBERS_BYTES_MAX: Final = 32 * MiB
-"""Limit of all members' metadata and assignments together: enough for 10,000 members."""
-GROUPS_MAX: Final = 10_000
+MEMBERS_BYTES_MAX: Final = LIMITS["kafka_members"].most
+GROUPS_MAX: Final = LIMITS["kafka_groups"].most
 """Limit of groups; at the limit, empty ones are forgotten."""
 _WATCH_S: Final = 0.1
-"""Interval of the check that this node still leads, while it has groups."""
+"""Interval of the check whether this node leads, and whether rosters are to be written."""
+_SAVE_S: Final = 10.0
 
 
 class Coordinator:
@@ -31,9 +41,20 @@ class Coordinator:
         self._context = context
         self._groups: dict[str, Group] = {}
         self.room = Budget("members of groups", MEMBERS_BYTES_MAX)
-        self._term = 0
-        """The term in which the groups were made."""
-        self._watch: asyncio.TimerHandle | None = None
+        self._term: int | None = None
+        """The term in which the groups were taken over; None while this node does not lead."""
+        self._unsaved: set[str] = set()
+        """Names of the groups whose rosters may have changes that nobody waits for."""
+        self._saving: asyncio.Task[None] | None = None
+        self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._look)
+
+    def close(self) -> None:
+        self._watch.cancel()
+        self._forget()
+
+    @property
+    def is_replicated(self) -> bool:
+        return self._context.live_replica().rosters.are_kept
 
     def groups(self) -> Mapping[str, Group]:
         """Return the groups by name. Raises Refusal if another node leads."""
@@ -47,46 +68,116 @@ class Coordinator:
     def find(self, name: str) -> Group:
         """Return a group, a new one if there is none. Raises Refusal."""
         self.check_leading()
-        group = self._groups.get(name)
-        if group is None:
+        if name not in self._groups:
             if len(self._groups) >= GROUPS_MAX:
                 self._make_room()
-            group = self._groups[name] = Group(name, self.room)
-            if self._watch is None:
-                self._watch_leadership()
-        return group
+            self._add(name, self._context.live_replica().rosters.all().get(name))
+        return self._groups[name]
 
-    def remove(self, name: str) -> bool:
+    def _add(self, name: str, roster: Roster | None) -> None:
+        draft = Draft(roster, partial(self._unsaved.add, name))
+        self._groups[name] = Group(name, self.room, draft, roster or Roster())
+
+    async def remove(self, name: str) -> bool:
         """Forget a group; return whether there was one. Raises Refusal if it has members."""
-        self.check_leading()
+        if name in self.groups():
+            await self.save(self._groups[name])
         if self.has_members(name):
             raise Refusal(NON_EMPTY_GROUP, f"{name} has members")
-        return self._groups.pop(name, None) is not None
+        return self._drop(name)
+
+    def _drop(self, name: str) -> bool:
+        group = self._groups.pop(name, None)
+        self._unsaved.discard(name)
+        if group is not None:
+            group.end(Refusal(NOT_COORDINATOR, "another node leads"))
+        return group is not None
 
     def _make_room(self) -> None:
-        for name in [each.name for each in self._groups.values() if each.state == EMPTY]:
-            del self._groups[name]
+        for group in list(self._groups.values()):
+            if group.state == EMPTY and (group.draft.is_saved or not self.is_replicated):
+                self._drop(group.name)
         if len(self._groups) >= GROUPS_MAX:
             raise Refusal(GROUP_FULL, "there are too many groups with members")
 
+    # ---- commits
+
+    async def committer(
+        self, name: str, claimed: Committer, *, is_transactional: bool = False
+    ) -> Committer | None:
+        """Return the member for apply to judge a commit by; None below feature level 6.
+
+        Raises Refusal if the member's partitions may be another member's by now, and what `save`
+        raises.
+        """
+        group, is_replicated = self.find(name), self.is_replicated
+        if not is_replicated and group.generation == 0:
+            return None  # after a failover, former members may commit what they did
+        if claimed.generation >= 0 or group.members:
+            member = group.current_member(claimed.member, claimed.instance, claimed.generation)
+            # As in Kafka, a transaction need not wait for the assignment: the next owner of its
+            # partitions waits for it.
+            must_wait = group.state == SYNCING and not (is_transactional and is_replicated)
+            if must_wait or (is_replicated and member.id not in group.draft.rows):
+                raise Refusal(REBALANCE_IN_PROGRESS, "join again")
+            # A generation that never got its assignment is not in the log.
+            claimed = Committer(member.id, claimed.instance, group.draft.generation)
+        await self.save(group)
+        return claimed if is_replicated else None
+
+    # ---- rosters
+
+    async def save(self, group: Group) -> None:
+        """Return once the log has the group's roster. Raises Refusal, ReplicationError."""
+        if self.is_replicated:
+            await group.draft.save(partial(self._write, group))
+
+    async def _write(self, group: Group, roster: Roster, before: Roster | None) -> None:
+        if self.groups().get(group.name) is not group:
+            raise Refusal(NOT_COORDINATOR, "another node has led since")
+        rosters = self._context.live_replica().rosters
+        await rosters.put(group.name, roster, after=before, timeout_s=_SAVE_S)
+
+    async def _save_all(self) -> None:
+        groups = [self._groups[name] for name in self._unsaved]
+        self._unsaved.clear()
+        await asyncio.gather(*map(self._save_or_retry, groups))
+
+    async def _save_or_retry(self, group: Group) -> None:
+        try:
+            await self.save(group)
+        except ReplicationError as error:
+            if error.retriable and self._groups.get(group.name) is group:
+                self._unsaved.add(group.name)
+        except (Refusal, Problem):
+            pass  # the group is the next leader's
+
+    # ---- leadership
+
     def check_leading(self) -> None:
-        """Raise Refusal unless this node leads, Problem while it recovers; forget stale groups."""
-        status = self._context.live_replica().status
-        if self._groups and (not status.is_leader or status.term != self._term):
+        """Raise Refusal unless this node leads, Problem while it recovers; take groups over."""
+        replica = self._context.live_replica()
+        term = replica.status.term if replica.writes.knows_all() else None
+        if term != self._term:
             self._forget()
-        if not status.is_leader:
+            self._term = term
+            for name, roster in replica.rosters.all().items() if term is not None else ():
+                self._add(name, roster)
+        if term is None:
             raise Refusal(NOT_COORDINATOR, "another node leads")
-        self._term = status.term
 
     def _forget(self) -> None:
-        groups, self._groups = self._groups, {}
-        for group in groups.values():
-            group.end(Refusal(NOT_COORDINATOR, "another node leads"))
+        for name in list(self._groups):
+            self._drop(name)
 
-    def _watch_leadership(self) -> None:
-        """Check leadership periodically, so that waiting members soon hear that it has moved."""
+    def _look(self) -> None:
+        """Follow leadership without a request, so that sessions begin and waiting members hear of a
+        move; and write the rosters that changed without one.
+        """
+        loop = asyncio.get_running_loop()
+        self._watch = loop.call_later(_WATCH_S, self._look)
         with contextlib.suppress(Refusal, Problem):
             self.check_leading()
-        self._watch = None
-        if self._groups:
-            self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._watch_leadership)
+            is_free = self._saving is None or self._saving.done()
+            if self._unsaved and is_free and self.is_replicated:
+                self._saving = loop.create_task(self._save_all())

@@ -8,98 +8,82 @@
 A member that is silent for longer than its session is gone. One with an instance id is *static*: it
 comes back under that name within its session, and nobody has to stop for it.
 
-Nothing here is replicated. When another node leads, members join again there, as in any rebalance.
-Until it completes, offset commits are accepted from all former members.
+Each assignment, each member that goes and each static member that is replaced changes the group's
+roster (`draft.py`), from which the next Raft leader goes on. Sessions, promised ids and waiting
+requests are only here: a rebalance that a failover interrupts begins again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import uuid
-from collections import Counter
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable
 from typing import Final
 
-from ....common.units import KiB
+from msgspec.structs import replace
+
+from ....replication.rosters import MEMBER_BYTES, MemberRow, Roster
 from ...requests.admission.context import Budget
 from ..protocol.errors import (
     FENCED_INSTANCE_ID,
     ILLEGAL_GENERATION,
     INCONSISTENT_GROUP_PROTOCOL,
+    NON_EMPTY_GROUP,
     REBALANCE_IN_PROGRESS,
     UNKNOWN_MEMBER_ID,
     Refusal,
 )
 from ..protocol.fields import Values
+from .draft import Draft
+from .member import CONSUMER, Member, chosen_protocol, common_protocols, topics_of
 
 EMPTY: Final = "Empty"
 JOINING: Final = "PreparingRebalance"
 SYNCING: Final = "CompletingRebalance"
 STABLE: Final = "Stable"
-MEMBER_BYTES: Final = 3 * KiB
-"""Bytes counted for each member and each promised id, beside its metadata."""
 PROTOCOLS_MAX: Final = 100
 """Limit of the protocols that one member may offer."""
+_TYPE_CHARS_MAX: Final = 255
 INITIAL_DELAY_S: Final = 0.1
-"""Time that the first member waits for others, also after a failover."""
-
-
-@dataclass(slots=True, eq=False)
-class Member:
-    """A member, as its last JoinGroup described it."""
-
-    id: str
-    """The member id; empty before the first join."""
-    instance: str | None
-    client: str
-    host: str
-    session_s: float
-    rebalance_s: float
-    protocols: dict[str, bytes]
-    """Metadata for the group's leader by supported protocol, the preferred one first."""
-    assignment: bytes = b""
-    answer: asyncio.Future[Values] | None = None
-    """The pending answer to its JoinGroup or SyncGroup."""
-    silence: asyncio.TimerHandle | None = None
-
-    @property
-    def waits(self) -> bool:
-        return self.answer is not None and not self.answer.done()
-
-    @property
-    def size(self) -> int:
-        """Bytes that the member holds of the budget that all members share."""
-        said = sum(len(name) + len(data) for name, data in self.protocols.items())
-        return MEMBER_BYTES + len(self.instance or "") + said + len(self.assignment)
-
-    def tell(self, answer: Values | Refusal) -> None:
-        """Answer the request that waits, if one does."""
-        if self.answer is None or self.answer.done():
-            return
-        if isinstance(answer, Refusal):
-            self.answer.set_exception(answer)
-        else:
-            self.answer.set_result(answer)
+"""Time that the first member waits for others."""
 
 
 class Group:
-    def __init__(self, name: str, room: Budget) -> None:
+    def __init__(self, name: str, room: Budget, draft: Draft, roster: Roster) -> None:
+        """Go on from `roster`, with a whole session for each member."""
         self.name = name
         self._room = room
-        self.state = EMPTY
-        self.generation = 0
-        """Count of rebalances completed since this node became leader."""
-        self.protocol_type = ""
-        self.protocol: str | None = None
-        self.leader: str | None = None
-        self.members: dict[str, Member] = {}
+        self.draft = draft
+        self.state = STABLE if roster.members else EMPTY
+        self.generation = roster.generation
+        """Count of completed join phases."""
+        self.protocol_type = roster.protocol_type
+        self.protocol = roster.protocol
+        self.leader = roster.leader
+        self.members = {key: Member(row) for key, row in roster.members.items()}
         self._promised: dict[str, asyncio.TimerHandle] = {}
         """Expiry timers of ids that new members were given and have not joined with yet."""
         self._timer: asyncio.TimerHandle | None = None
         """The timeout of the states JOINING and SYNCING."""
         self._is_in_initial_delay = False
         """Whether the group still waits `INITIAL_DELAY_S` for more members."""
+        for member in self.members.values():
+            room.take(member.row.size)
+            self.heard(member)
+        if self.members and not roster.is_stable:
+            self._rebalance()
+
+    def subscribed_topics(self) -> set[str] | None:
+        """Return the members' topics; None if they may be any. Raises Refusal for non-consumers."""
+        if self.members and self.protocol_type != CONSUMER:
+            raise Refusal(NON_EMPTY_GROUP, f"{self.name} has members")
+        found = set[str]()
+        for member in self.members.values():
+            topics = topics_of(member.row, self.protocol)
+            if topics is None:
+                return None
+            found |= topics
+        return found
 
     # ---- joining
 
@@ -122,42 +106,49 @@ class Group:
         self._promised.pop(member_id).cancel()
         self._room.give_back(MEMBER_BYTES)
 
-    def join(self, member: Member, protocol_type: str) -> asyncio.Future[Values]:
-        """Add or update a member; return its future answer. Raises Refusal, Problem `throttled`."""
-        known = self._known(member)
-        self._check_protocols(member, known, protocol_type)
-        self._room.take(member.size)
-        if member.id in self._promised:
-            self._redeem(member.id)
-        goes_on, leader = known is not None and self._goes_on(known, member), self.leader
+    def join(self, row: MemberRow, protocol_type: str, *, may_skip: bool) -> asyncio.Future[Values]:
+        """Add or update a member; return its future answer. Raises Refusal, Problem `throttled`.
+
+        `may_skip`: the client can be told that it leads and need not assign (KIP-814).
+        """
+        if not self.generation and row.id not in (*self.members, *self._promised):
+            row = replace(row, id="")  # the id is from a Raft leader that kept no roster
+        known = self._known(row)
+        self._check_protocols(row, known, protocol_type)
+        self._room.take(row.size)
+        if row.id in self._promised:
+            self._redeem(row.id)
+        goes_on, leader = known is not None and self._goes_on(known, row), self.leader
         if not goes_on:
             self._rebalance()
-        member.id = member.id or f"{member.instance or member.client}-{uuid.uuid4()}"
+        member = Member(replace(row, id=row.id or f"{row.instance or row.client}-{uuid.uuid4()}"))
         if known is not None:
-            self._replace(known, member)
+            self._replace(known, member, goes_on=goes_on)
         self.members[member.id] = member
         self.protocol_type = protocol_type
         answer = member.answer = asyncio.get_running_loop().create_future()
-        if goes_on:  # a group's leader that is told its former id does not assign anew
-            member.tell(self._joined(member) | {"leader": leader})
+        if goes_on and leader == self.leader:
+            member.tell(self._joined(member))
+        elif goes_on and may_skip:  # as leader it watches all members' topics for new partitions
+            member.tell(self._joined(member) | {"skips_assignment": True})
+        elif goes_on:  # a group's leader that is told its former id does not assign anew
+            member.tell(self._joined(member) | {"leader": leader, "members": []})
         self.heard(member)
         self._check_joined()
         return answer
 
-    def _known(self, member: Member) -> Member | None:
+    def _known(self, row: MemberRow) -> Member | None:
         """Return the existing member that this one replaces, if any. Raises Refusal."""
-        if not self.generation and member.id not in (*self.members, *self._promised):
-            member.id = ""  # the id is from an earlier Raft leader
-        if not member.id:
-            return self._static(member.instance)
-        if member.id in self._promised:
+        if not row.id:
+            return self._static(row.instance)
+        if row.id in self._promised:
             return None
-        return self.member(member.id, member.instance)
+        return self.member(row.id, row.instance)
 
     def _static(self, instance: str | None) -> Member | None:
         if instance is None:
             return None
-        return next((each for each in self.members.values() if each.instance == instance), None)
+        return next((m for m in self.members.values() if m.row.instance == instance), None)
 
     def member(self, member_id: str, instance: str | None) -> Member:
         """Return a member. Raises Refusal if it is unknown, or fenced by a newer instance."""
@@ -171,46 +162,46 @@ class Group:
 
     def current_member(self, member_id: str, instance: str | None, generation: int) -> Member:
         """Return a member of the current generation, and renew its session. Raises Refusal."""
-        if self.generation == 0 < generation:
-            raise Refusal(REBALANCE_IN_PROGRESS, "another node led: join again")
         member = self.member(member_id, instance)
         if generation != self.generation:
             raise Refusal(ILLEGAL_GENERATION, f"the group's generation is {self.generation}")
         self.heard(member)
         return member
 
-    def check_commit(self, member_id: str, instance: str | None, generation: int) -> None:
-        """Raise Refusal if the member's partitions may be another member's by now."""
-        if self.generation == 0:  # after a failover, former members may commit what they did
-            return
-        if generation < 0 and not member_id and not self.members:
-            return
-        self.current_member(member_id, instance, generation)
-        if self.state == SYNCING:
-            raise Refusal(REBALANCE_IN_PROGRESS, "join again")
-
-    def _check_protocols(self, member: Member, known: Member | None, protocol_type: str) -> None:
-        others = [each for each in self.members.values() if each is not known]
+    def _check_protocols(self, row: MemberRow, known: Member | None, protocol_type: str) -> None:
+        others = [each.row for each in self.members.values() if each is not known]
         if (
-            not (protocol_type and 0 < len(member.protocols) <= PROTOCOLS_MAX)
+            not 0 < len(protocol_type) <= _TYPE_CHARS_MAX
+            or not 0 < len(row.protocols) <= PROTOCOLS_MAX
             or (others and protocol_type != self.protocol_type)
-            or not _common([member, *others])
+            or not common_protocols([row, *others])
         ):
             raise Refusal(INCONSISTENT_GROUP_PROTOCOL, "the members have no protocol in common")
 
-    def _goes_on(self, known: Member, member: Member) -> bool:
+    def _goes_on(self, known: Member, row: MemberRow) -> bool:
         """Return whether a join needs no rebalance: its answer was lost, or it has restarted."""
-        if known.protocols != member.protocols:
-            return False
-        if not member.id:
-            return self.state == STABLE
-        return self.state == SYNCING or (self.state == STABLE and known.id != self.leader)
+        if row.id:
+            is_due = self.state == JOINING or (self.state == STABLE and known.id == self.leader)
+            return known.row.protocols == row.protocols and not is_due
+        # The rest of its metadata may differ: sticky assignors put their last assignment there.
+        rows = [row if each is known else each.row for each in self.members.values()]
+        return (
+            self.state == STABLE
+            and chosen_protocol(rows) == self.protocol
+            and (
+                self.protocol_type != CONSUMER
+                or topics_of(row, self.protocol) == topics_of(known.row, self.protocol)
+            )
+        )
 
-    def _replace(self, known: Member, member: Member) -> None:
+    def _replace(self, known: Member, member: Member, *, goes_on: bool) -> None:
         is_other = known.id != member.id
         known.tell(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "joined again"))
-        member.assignment, known.assignment = known.assignment, b""
-        self._remove(known)
+        member.row = replace(member.row, assignment=known.row.assignment)
+        known.row = replace(known.row, assignment=b"")  # its room goes with it
+        self._release(known)
+        if is_other:
+            self.draft.succeed(known.id, member.row, goes_on=goes_on)
         if self.leader == known.id:
             self.leader = member.id
 
@@ -226,7 +217,7 @@ class Group:
         if member.silence is not None:
             member.silence.cancel()
         loop = asyncio.get_running_loop()
-        member.silence = loop.call_later(member.session_s, self._silent, member)
+        member.silence = loop.call_later(member.row.session_ms / 1000, self._silent, member)
 
     def _silent(self, member: Member) -> None:
         if member.waits:
@@ -259,7 +250,7 @@ class Group:
         """Complete the join phase with the members that have joined; absent static ones stay."""
         self._is_in_initial_delay = False
         for member in [each for each in self.members.values() if not each.waits]:
-            if member.instance is None:
+            if member.row.instance is None:
                 self._remove(member)
         joined = [member for member in self.members.values() if member.waits]
         if self.members and not joined:
@@ -268,26 +259,26 @@ class Group:
         self.generation += 1
         if not joined:
             self.state, self.protocol, self.leader = EMPTY, None, None
+            self._note_roster()
             self._end_after(0, None)
             return
         self.state = SYNCING
-        self.protocol = _chosen(list(self.members.values()))
+        self.protocol = chosen_protocol([member.row for member in self.members.values()])
         if self.leader not in [member.id for member in joined]:
             self.leader = joined[0].id
         self._end_after(self._rebalance_timeout_s(), self._drop_silent)
         for member in joined:
-            member.tell(self._joined(member) | {"leader": self.leader})
+            member.tell(self._joined(member))
             self.heard(member)
 
     def _joined(self, member: Member) -> Values:
-        """Return the answer to JoinGroup without `leader`. Only the group's leader gets the
-        members."""
+        """Return the answer to JoinGroup. Only the group's leader gets the members."""
         assert self.protocol is not None
         told = [
             {
                 "member": each.id,
-                "instance": each.instance,
-                "metadata": [each.protocols[self.protocol]],
+                "instance": each.row.instance,
+                "metadata": [each.row.protocols[self.protocol]],
             }
             for each in self.members.values()
             if member.id == self.leader
@@ -296,6 +287,7 @@ class Group:
             "generation": self.generation,
             "protocol_type": self.protocol_type,
             "protocol": self.protocol,
+            "leader": self.leader,
             "member": member.id,
             "members": told,
         }
@@ -316,19 +308,26 @@ class Group:
             self.state = STABLE
             self._end_after(0, None)
             for each in self.members.values():
-                self._room.give_back(len(each.assignment))
-                each.assignment = assignments.get(each.id, b"")
+                self._room.give_back(len(each.row.assignment))
+                each.row = replace(each.row, assignment=assignments.get(each.id, b""))
                 each.tell(self._synced(each))
                 self.heard(each)
+            self._note_roster()
         elif self.state == STABLE:
             member.tell(self._synced(member))
         return answer
+
+    def _note_roster(self) -> None:
+        rows = {key: member.row for key, member in self.members.items()}
+        self.draft.put(
+            Roster(self.generation, self.protocol_type, self.protocol, self.leader, members=rows)
+        )
 
     def _synced(self, member: Member) -> Values:
         return {
             "protocol_type": self.protocol_type,
             "protocol": self.protocol,
-            "assignment": [member.assignment],
+            "assignment": [member.row.assignment],
         }
 
     def _drop_silent(self) -> None:
@@ -341,7 +340,7 @@ class Group:
         self._tell_waiting(refusal)
         self._end_after(0, None)
         for member in list(self.members.values()):
-            self._remove(member)
+            self._release(member)
         for member_id in list(self._promised):
             self._redeem(member_id)
 
@@ -350,14 +349,18 @@ class Group:
             member.tell(refusal)
 
     def _remove(self, member: Member) -> None:
+        self._release(member)
+        self.draft.remove(member.id)
+
+    def _release(self, member: Member) -> None:
         if member.silence is not None:
             member.silence.cancel()
         member.tell(Refusal(UNKNOWN_MEMBER_ID, "it has left"))
-        self._room.give_back(member.size)
+        self._room.give_back(member.row.size)
         del self.members[member.id]
 
     def _rebalance_timeout_s(self) -> float:
-        return max((member.rebalance_s for member in self.members.values()), default=0.0)
+        return max((each.row.rebalance_ms for each in self.members.values()), default=0) / 1000
 
     def _end_after(self, seconds: float, action: Callable[[], None] | None) -> None:
         """Set the current state's timeout to run `action`; None clears it."""
@@ -366,17 +369,3 @@ class Group:
         self._timer = None
         if action is not None:
             self._timer = asyncio.get_running_loop().call_later(seconds, action)
-
-
-def _common(members: Sequence[Member]) -> list[str]:
-    """Return the protocols that all members support, in the first member's order."""
-    return [
-        name for name in members[0].protocols if all(name in each.protocols for each in members)
-    ]
-
-
-def _chosen(members: Sequence[Member]) -> str:
-    """Return the common protocol that most members prefer."""
-    common = _common(members)
-    votes = Counter(next(n for n in each.protocols if n in common) for each in members)
-    return max(common, key=votes.__getitem__)

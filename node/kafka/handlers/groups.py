@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from ....replication.errors import UnknownGroup
 from ..calls import Call
-from ..groups.group import Group
-from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, group_refusal_of
+from ..groups.group import EMPTY
+from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
 from ..protocol.fields import Values
 
 _SEVERAL_SINCE = 4
@@ -31,16 +31,18 @@ async def list_groups(call: Call) -> Values:
     """List the groups that have members or committed offsets; only the leader lists any."""
     if not call.broker.is_leading:
         return {}
-    coordinator = call.broker.coordinator
-    groups = dict(coordinator.groups())
-    for name in call.broker.context.live_replica().groups.names():
-        groups.setdefault(name, Group(name, coordinator.room))
+    try:
+        known = call.broker.coordinator.groups()
+    except Refusal:
+        return {"error": COORDINATOR_NOT_AVAILABLE}
+    groups = dict.fromkeys(call.broker.context.live_replica().groups.names(), ("", EMPTY))
+    groups |= {name: (group.protocol_type, group.state) for name, group in known.items()}
     return {
         "groups": [
-            {"group": name, "protocol_type": group.protocol_type, "state": group.state}
-            for name, group in sorted(groups.items())
+            {"group": name, "protocol_type": protocol_type, "state": state}
+            for name, (protocol_type, state) in sorted(groups.items())
             if call.caller.may("read", group=name)
-            and (not call.fields["states"] or group.state in call.fields["states"])
+            and (not call.fields["states"] or state in call.fields["states"])
         ]
     }
 
@@ -52,11 +54,10 @@ async def describe_groups(call: Call) -> Values:
 def _described(call: Call, name: str) -> Values:
     try:
         call.check("read", group=name)
-        coordinator = call.broker.coordinator
-        group = coordinator.groups().get(name)
+        group = call.broker.coordinator.groups().get(name)
         if group is None:
-            group = Group(name, coordinator.room)
             call.broker.context.live_replica().groups.info(name)
+            return {"group": name, "state": EMPTY}
     except UnknownGroup:
         return {"group": name, "state": _DEAD}
     except Exception as error:
@@ -76,7 +77,7 @@ def _described(call: Call, name: str) -> Values:
                 "metadata": [member.protocols.get(protocol, b"")],
                 "assignment": [member.assignment],
             }
-            for member in group.members.values()
+            for member in (each.row for each in group.members.values())
         ],
     }
 
@@ -94,7 +95,7 @@ async def _deleted(call: Call, name: str) -> int:
     groups = call.broker.context.live_replica().groups
     try:
         call.check("admin", group=name)
-        was_there = call.broker.coordinator.remove(name)
+        was_there = await call.broker.coordinator.remove(name)
         await groups.delete(name, timeout_s=call.timeout_s)
     except UnknownGroup as error:
         return NONE if was_there else group_refusal_of(error).number

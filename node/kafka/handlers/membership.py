@@ -6,13 +6,16 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Final
 
+from ....replication.rosters import MemberRow
 from ..calls import Call, address_of
-from ..groups.group import JOINING, Group, Member
+from ..groups.group import JOINING, Group
+from ..groups.member import Member
 from ..protocol.errors import (
     INVALID_SESSION_TIMEOUT,
     MEMBER_ID_REQUIRED,
     NONE,
     REBALANCE_IN_PROGRESS,
+    UNSUPPORTED_VERSION,
     Refusal,
     group_refusal_of,
 )
@@ -20,9 +23,11 @@ from ..protocol.fields import Values
 
 SESSION_S_MIN: Final = 1.0
 """Shortest session. Kafka's default is 6 s, but many lower it to replace dead members sooner."""
-_S_MAX: Final = 1800.0
+_S_MAX: Final = 1800
 _PROMISES_SINCE: Final = 4
 """First version of JoinGroup in which a member gets its id before it joins."""
+_SKIPS_SINCE: Final = 9
+"""First version of JoinGroup whose answer can tell a group's leader not to assign."""
 _MANY_SINCE: Final = 3
 """First version of LeaveGroup that names several members."""
 
@@ -57,25 +62,30 @@ async def join_group(call: Call) -> Values:
     if not SESSION_S_MIN <= session_s <= _S_MAX:
         detail = f"a session of {session_s} s; wanted {SESSION_S_MIN} to {_S_MAX}"
         raise Refusal(INVALID_SESSION_TIMEOUT, detail)
-    member = Member(
+    row = MemberRow(
         fields["member"],
         fields["instance"],
         call.client,
         address_of(call.transport),
-        session_s,
-        session_s if rebalance_ms <= 0 else min(rebalance_ms / 1000, _S_MAX),
+        fields["session_ms"],
+        fields["session_ms"] if rebalance_ms <= 0 else min(rebalance_ms, _S_MAX * 1000),
         {each["name"]: bytes(each["metadata"]) for each in fields["protocols"]},
     )
-    if not (member.id or member.instance) and call.version >= _PROMISES_SINCE:
-        promised = group.promise(member.client, member.session_s)
+    if not (row.id or row.instance) and call.version >= _PROMISES_SINCE:
+        promised = group.promise(row.client, session_s)
         return {"error": MEMBER_ID_REQUIRED, "member": promised}
     with call.broker.context.waiting(call.transport, call.caller):
-        return await group.join(member, fields["protocol_type"])
+        may_skip = call.version >= _SKIPS_SINCE
+        answer = await group.join(row, fields["protocol_type"], may_skip=may_skip)
+    await call.broker.coordinator.save(group)  # the next leader must know a static member's new id
+    return answer
 
 
 def _member_of(call: Call, group: Group) -> Member:
     """Return the member that sent the request. Raises Refusal."""
     fields = call.fields
+    if group.generation == 0 < fields["generation"] and not call.broker.coordinator.is_replicated:
+        raise Refusal(REBALANCE_IN_PROGRESS, "another node led: join again")
     return group.current_member(fields["member"], fields["instance"], fields["generation"])
 
 
@@ -86,7 +96,9 @@ async def sync_group(call: Call) -> Values:
     member = _member_of(call, group)
     assignments = {each["member"]: bytes(each["assignment"]) for each in call.fields["assignments"]}
     with call.broker.context.waiting(call.transport, call.caller):
-        return await group.sync(member, assignments)
+        answer = await group.sync(member, assignments)
+    await call.broker.coordinator.save(group)  # the former owners' commits are refused from here on
+    return answer
 
 
 @_or_refused
@@ -96,13 +108,21 @@ async def heartbeat(call: Call) -> Values:
     return {"error": REBALANCE_IN_PROGRESS if group.state == JOINING else NONE}
 
 
+async def consumer_group_heartbeat(call: Call) -> Values:
+    """Refuse the protocol of KIP-848, with the error of a Kafka broker that has it switched off."""
+    detail = "group.protocol=consumer is not supported: set group.protocol=classic"
+    call.broker.tell_once(f"a Kafka client wants what there is not: {detail}")
+    return {"error": UNSUPPORTED_VERSION, "message": detail}
+
+
 @_or_refused
 async def leave_group(call: Call) -> Values:
     group, fields = _group_of(call), call.fields
     if call.version < _MANY_SINCE:
         group.leave(group.member(fields["member"], None))
-        return {}
-    return {"members": [_left(group, each) for each in fields["members"]]}
+    answer = {"members": [_left(group, each) for each in fields["members"] or ()]}
+    await call.broker.coordinator.save(group)
+    return answer
 
 
 def _left(group: Group, named: Values) -> Values:

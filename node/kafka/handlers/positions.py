@@ -7,9 +7,11 @@ from typing import Final
 
 from ....replication.errors import UnknownGroup
 from ....replication.partitions import split_partition
+from ....replication.rosters import Committer
 from ....replication.types import OffsetCommit
 from ..calls import Call, each_once
 from ..protocol.errors import (
+    GROUP_SUBSCRIBED_TO_TOPIC,
     NONE,
     OFFSET_METADATA_TOO_LARGE,
     UNSTABLE_OFFSET_COMMIT,
@@ -27,16 +29,16 @@ _METADATA_CHARS_MAX: Final = 4096
 
 async def offset_commit(call: Call) -> Values:
     fields = call.fields
-    refused = NONE
+    refused, committer = NONE, None
     try:
         call.check("write", group=fields["group"])
-        group = call.broker.coordinator.find(fields["group"])
-        group.check_commit(fields["member"], fields["instance"], fields["generation"])
+        claimed = Committer(fields["member"], fields["instance"], fields["generation"])
+        committer = await call.broker.coordinator.committer(fields["group"], claimed)
     except Exception as error:
         refused = group_refusal_of(error).number
 
     async def commit(topic: str, partition: Values) -> Values:
-        error = refused or await _committed(call, topic, partition)
+        error = refused or await _committed(call, topic, partition, committer)
         return {"index": partition["index"], "error": error}
 
     return {
@@ -52,7 +54,7 @@ async def offset_commit(call: Call) -> Values:
     }
 
 
-async def _committed(call: Call, topic: str, partition: Values) -> int:
+async def _committed(call: Call, topic: str, partition: Values, committer: Committer | None) -> int:
     """Commit one offset; return Kafka's error code."""
     group, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
@@ -62,7 +64,7 @@ async def _committed(call: Call, topic: str, partition: Values) -> int:
             await groups.forget_offset(group, stream, timeout_s=call.timeout_s)
         else:
             commit = commit_of(group, stream, partition)
-            await groups.commit_offset(commit, timeout_s=call.timeout_s)
+            await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)
     except Exception as error:
         return group_refusal_of(error).number
     return NONE
@@ -87,14 +89,15 @@ def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:
 
 
 async def offset_fetch(call: Call) -> Values:
-    fields, reads = call.fields, call.broker.context.live_replica().reads
+    fields, replica = call.fields, call.broker.context.live_replica()
     refused, held = NONE, set[tuple[str, str]]()
     try:
         call.broker.coordinator.check_leading()
-        if fields.get("only_stable"):
-            held = call.broker.transactions.held_offsets()
+        in_memory = call.broker.transactions.held_offsets() if fields.get("only_stable") else held
         # A new leader may not have applied yet what its predecessor has acknowledged.
-        await reads.barrier(timeout_s=call.timeout_s)
+        await replica.reads.barrier(timeout_s=call.timeout_s)
+        if fields.get("only_stable"):
+            held = in_memory | replica.held.offsets()
     except Exception as error:
         refused = group_refusal_of(error).number
     if call.version >= _SEVERAL_SINCE:
@@ -162,16 +165,19 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
 
 
 async def offset_delete(call: Call) -> Values:
-    """Forget positions of a group."""
-    group, groups = call.fields["group"], call.broker.context.live_replica().groups
+    """Forget positions of a group, except in topics that its members subscribe to."""
+    name, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
-        call.check("admin", group=group)
-        call.broker.coordinator.remove(group)
+        call.check("admin", group=name)
+        group = call.broker.coordinator.groups().get(name)
+        subscribed = group.subscribed_topics() if group is not None else set()
     except Exception as error:
         return {"error": group_refusal_of(error).number}
 
     async def forget(_: Call, stream: str, __: Values) -> Values:
-        await groups.forget_offset(group, stream, timeout_s=call.timeout_s)
+        if subscribed is None or split_partition(stream)[0] in subscribed:
+            return {"error": GROUP_SUBSCRIBED_TO_TOPIC}
+        await groups.forget_offset(name, stream, timeout_s=call.timeout_s)
         return {}
 
     return {"topics": await each_partition(call, "admin", forget)}

@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from ....replication.errors import DiskFull, InvalidRequest, Throttled
+from ....replication.errors import DiskFull, InvalidRequest, ReplicationError, Throttled
 from ....replication.partitions import partition_name
 from ....replication.state.settings import compacts
 from ....replication.types import Append, Receipt
@@ -18,10 +18,16 @@ from ....storage.batches.kafka import (
     header_of,
     parse_kafka_batch,
 )
+from ...requests.problems import Problem
 from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
 from ..long_produce import NAMED_MAX
-from ..protocol.errors import INVALID_REQUIRED_ACKS, Refusal, refusal_of
+from ..protocol.errors import (
+    INVALID_REQUIRED_ACKS,
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
+    Refusal,
+    refusal_of,
+)
 from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
@@ -44,8 +50,7 @@ async def produce(call: Call) -> Outcome:
             try:
                 await _append(call, topic["name"], partition, answer, produced)
             except Exception as error:
-                _refuse(call, topic["name"], partition, error)
-                produced.settle(answer, error)
+                produced.settle(answer, await _refused(call, topic["name"], partition, error))
     produced.settle({}, None)
     return produced.outcome
 
@@ -75,22 +80,38 @@ async def _append(
         settle = partial(produced.settle, answer)
         replica.writes.submit_append(append, settle, timeout_s=call.timeout_s)
         return
+    name = call.fields["transactional_id"]
+    if name is None or not call.caller.may("write", group=name):
+        raise Refusal(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, f"no right to the transaction {name}")
     replica.writes.check_append(append)
-    holder = batch.producer_id, batch.producer_epoch
-    call.broker.transactions.hold(holder, batch.base_sequence, append)
-    produced.settle(answer, None)
+
+    async def hold() -> None:
+        holder, refusal = (batch.producer_id, batch.producer_epoch), None
+        try:
+            transactions = call.broker.transactions_of(holder)
+            await transactions.hold(holder, batch.base_sequence, append, call.timeout_s)
+        except Exception as error:
+            refusal = await _refused(call, topic, partition, error)
+        produced.settle(answer, refusal)
+
+    call.broker.start(hold())  # tasks begin in their order, so the batches keep theirs
 
 
-def _refuse(call: Call, topic: str, partition: Values, error: Exception) -> None:
-    """Have the batch's transaction fail, if it belongs to one."""
+async def _refused(call: Call, topic: str, partition: Values, error: Exception) -> Exception:
+    """Have the batch's transaction fail, if it belongs to one; return the error for the client."""
     name, data = call.fields["transactional_id"], partition["records"]
     if name is None or len(data) < KAFKA_HEADER_SIZE or not call.caller.may("write", group=name):
-        return
+        return error
     batch, refusal = header_of(data), refusal_of(error)
     holder = batch.producer_id, batch.producer_epoch
     part = partition_name(topic, partition["index"]), batch.base_sequence
     is_whole = batch.count == 1 and refusal.number == MESSAGE_TOO_LARGE
-    call.broker.transactions.refuse(holder, part, refusal, is_final=is_whole)
+    try:
+        transactions = call.broker.transactions_of(holder)
+        await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
+    except (Problem, ReplicationError) as unnoted:
+        return unnoted  # the client sends the batch again, and is refused where that is noted
+    return error
 
 
 async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:

@@ -14,7 +14,7 @@ from .cluster import api_versions, describe_cluster, metadata
 from .fetch import fetch
 from .groups import delete_groups, describe_groups, find_coordinator, list_groups
 from .identity import sasl_authenticate, sasl_handshake
-from .membership import heartbeat, join_group, leave_group, sync_group
+from .membership import consumer_group_heartbeat, heartbeat, join_group, leave_group, sync_group
 from .offsets import delete_records, end_of_epoch, list_offsets
 from .positions import offset_commit, offset_delete, offset_fetch
 from .produce import produce
@@ -62,6 +62,7 @@ _HANDLERS: Final[Mapping[str, Callable[[Call], Awaitable[Outcome]]]] = {
     "IncrementalAlterConfigs": incremental_alter_configs,
     "OffsetDelete": offset_delete,
     "DescribeCluster": describe_cluster,
+    "ConsumerGroupHeartbeat": consumer_group_heartbeat,
 }
 _FOR_STRANGERS: Final = ("SaslHandshake", "ApiVersions", "SaslAuthenticate")
 """Requests that are answered before the client has authenticated."""
@@ -74,6 +75,8 @@ _ON_LEADER: Final = (
     "IncrementalAlterConfigs",
 )
 """Requests that clients send to any node, and that are forwarded to the leader."""
+_AT_ONCE: Final = (*_FOR_STRANGERS, "Metadata", "FindCoordinator", "DescribeCluster")
+"""Requests that a new leader answers before it has applied all that earlier ones committed."""
 
 
 async def handle(call: Call, message: Message) -> Outcome:
@@ -84,6 +87,8 @@ async def handle(call: Call, message: Message) -> Outcome:
         answer = await ask_leader(call, message)
         if answer is not None:
             return answer
+    if message.name not in _AT_ONCE:
+        await call.broker.take_over()
     outcome = await _HANDLERS[message.name](call)
     if isinstance(outcome, dict):
         await note_act(call, message, outcome)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
@@ -9,10 +10,12 @@ from typing import Final
 from ....replication.errors import (
     ProducerExpired,
     ProducerFenced,
-    ReplicationError,
     TransactionEnded,
 )
 from ....replication.partitions import partition_name
+from ....replication.rosters import Committer
+from ....replication.state.commands import Part
+from ....replication.types import OffsetCommit
 from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
 from ..protocol.errors import (
@@ -67,7 +70,10 @@ async def init_producer_id(call: Call) -> Values:
         if name is not None and not 0 < len(name) <= PRODUCER_CHARS_MAX:
             raise Refusal(INVALID_REQUEST, f"wanted 1 to {PRODUCER_CHARS_MAX} characters")
         producers = broker.context.live_replica().producers
-        holder = await producers.register(name, held=held, is_kafka=True, timeout_s=call.timeout_s)
+        timeout_ms = 0 if name is None else fields["transaction_ms"]
+        holder = await producers.register(
+            name, held=held, is_kafka=True, transaction_ms=timeout_ms, timeout_s=call.timeout_s
+        )
         if name is not None:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
     except Exception as error:
@@ -107,7 +113,8 @@ async def add_partitions(call: Call) -> Values:
     """
     error = NONE
     try:
-        await call.broker.transactions.open(_holder_of(call), call.timeout_s, call.transport)
+        holder = _holder_of(call)
+        await call.broker.transactions_of(holder).open(holder, call.timeout_s, call.transport)
     except Exception as refusal:
         error = _number_of(call, refusal, TRANSACTION_ABORTABLE)
     return {
@@ -123,7 +130,8 @@ async def add_partitions(call: Call) -> Values:
 
 async def add_offsets(call: Call) -> Values:
     try:
-        await call.broker.transactions.open(_holder_of(call), call.timeout_s)
+        holder = _holder_of(call)
+        await call.broker.transactions_of(holder).open(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}
     return {}
@@ -131,51 +139,67 @@ async def add_offsets(call: Call) -> Values:
 
 async def commit_offsets(call: Call) -> Values:
     """Hold offsets back until the transaction is committed."""
-    fields, transactions = call.fields, call.broker.transactions
+    fields, coordinator = call.fields, call.broker.coordinator
     holder: Holder | None = None
-    refused = NONE
+    refused, committer, commits = NONE, None, list[OffsetCommit]()
     try:
         holder = _holder_of(call)
         call.check("write", group=fields["group"])
-        group = call.broker.coordinator.find(fields["group"])
+        coordinator.check_leading()
         if fields["member"] or fields["generation"] >= 0:
-            group.check_commit(fields["member"], fields["instance"], fields["generation"])
+            claimed = Committer(fields["member"], fields["instance"], fields["generation"])
+            committer = await coordinator.committer(fields["group"], claimed, is_transactional=True)
     except Exception as error:
         refused = _number_of(call, error) if holder is None else group_refusal_of(error).number
 
-    async def hold(_: Call, stream: str, partition: Values) -> Values:
-        if refused or holder is None:
-            return {"error": refused}
-        try:
-            transactions.hold_offset(holder, commit_of(fields["group"], stream, partition))
-        except ReplicationError as error:
-            return {"error": _number_of(call, error, UNKNOWN_MEMBER_ID)}
-        return {}
+    async def collect(_: Call, stream: str, partition: Values) -> Values:
+        if not refused:
+            commits.append(commit_of(fields["group"], stream, partition))
+        return {"error": refused}
 
-    topics = await each_partition(call, "write", hold)
-    if holder is not None:
-        _refuse(call, holder, topics)
+    topics = await each_partition(call, "write", collect)
+    if holder is None:
+        return {"topics": topics}
+    try:
+        if commits:
+            transactions = call.broker.transactions_of(holder)
+            await transactions.hold_offsets(holder, commits, committer, call.timeout_s)
+    except Exception as error:
+        refused = _number_of(call, error, UNKNOWN_MEMBER_ID)
+    await _refuse(call, holder, topics, refused)
     return {"topics": topics}
 
 
-def _refuse(call: Call, holder: Holder, topics: list[Values]) -> None:
-    """Mark the refused offsets in their transaction, which cannot be committed without them."""
-    transactions = call.broker.transactions
+async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int) -> None:
+    """Mark the refused offsets in their transaction, which cannot be committed without them.
+
+    `refused` is the error of those that have none of their own.
+    """
+    by_error: defaultdict[int, list[tuple[Part, Values]]] = defaultdict(list)
     for topic in topics:
         for told in topic["partitions"]:
-            if error := told.get("error", NONE):
-                told["error"] = error = _ABORTABLE.get(error, error)
+            if number := told["error"] or refused:
                 part = call.fields["group"], partition_name(topic["name"], told["index"])
-                transactions.refuse(holder, part, Refusal(error, "an offset was refused"))
-                if error == GROUP_AUTHORIZATION_FAILED:
-                    transactions.give_up(holder, call.transport)
+                by_error[_ABORTABLE.get(number, number)].append((part, told))
+    for number, found in by_error.items():
+        parts, refusal = [part for part, _ in found], Refusal(number, "an offset was refused")
+        try:
+            transactions = call.broker.transactions_of(holder)
+            await transactions.refuse(holder, parts, refusal, call.timeout_s)
+            if number == GROUP_AUTHORIZATION_FAILED:
+                transactions.give_up(holder, call.transport)
+        except Exception as unnoted:  # the client asks again, and is refused where that is noted
+            refusal = group_refusal_of(unnoted)
+        for _, told in found:
+            told["error"] = refusal.number
 
 
 async def end_transaction(call: Call) -> Values:
-    transactions = call.broker.transactions
     try:
+        holder = _holder_of(call)
+        transactions = call.broker.transactions_of(holder)
         end = transactions.commit if call.fields["commits"] else transactions.abort
-        await end(_holder_of(call), call.timeout_s)
+        await end(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}
     return {}

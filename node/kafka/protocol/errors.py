@@ -6,7 +6,7 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from ....replication.errors import ReplicationError, StreamReplaced
+from ....replication.errors import ReplicationError, StaleMember, StreamReplaced
 from ....storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
 from ...requests.problems import Problem, problem_of
 
@@ -52,6 +52,7 @@ FENCED_LEADER_EPOCH: Final = 74
 MEMBER_ID_REQUIRED: Final = 79
 GROUP_FULL: Final = 81
 FENCED_INSTANCE_ID: Final = 82
+GROUP_SUBSCRIBED_TO_TOPIC: Final = 86
 UNSTABLE_OFFSET_COMMIT: Final = 88
 PRODUCER_FENCED: Final = 90
 UNKNOWN_TOPIC_ID: Final = 100
@@ -86,6 +87,12 @@ _NUMBERS: Final[Mapping[str, int]] = {
 }
 """Kafka's error codes by the codes of `requests/problems.py`. A retriable problem needs a code that
 makes clients retry; NOT_LEADER also makes them look for the leader."""
+_STALE: Final[Mapping[object, int]] = {
+    "unknown": UNKNOWN_MEMBER_ID,
+    "replaced": FENCED_INSTANCE_ID,
+    "generation": ILLEGAL_GENERATION,
+}
+"""Kafka's error codes by the `reason` of StaleMember."""
 _SENT_AGAIN: Final = frozenset(
     {
         CORRUPT_MESSAGE,
@@ -121,6 +128,8 @@ def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) ->
         return error
     if isinstance(error, BadKafkaBatch):
         return Refusal(error.code, str(error))
+    if isinstance(error, StaleMember):
+        return Refusal(_STALE[error.facts["reason"]], error.detail)
     if not isinstance(error, Problem | ReplicationError):
         logger.error("request failed", exc_info=error)
         return Refusal(UNKNOWN_SERVER_ERROR, "this node failed while it handled the request")

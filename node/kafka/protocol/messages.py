@@ -13,6 +13,7 @@ versions are Kafka's (kafka.apache.org/protocol).
 
 Produce is there from version 0 on, though nobody takes such old records: librdkafka sends gzip,
 snappy and lz4 batches uncompressed to a broker that does not know versions which it never uses.
+ConsumerGroupHeartbeat is there only to be refused: a client that misses it waits in silence.
 """
 
 from __future__ import annotations
@@ -227,6 +228,12 @@ _TABLE: Final = """
 < throttle_ms int32 =0, error int16 =0, message text?, endpoints int8 1+ =1, cluster text,
   controller int32, brokers [id int32, host text, port int32, rack text?],
   operations int32 =-2147483648
+
+68 ConsumerGroupHeartbeat 0-1, flexible 0
+> group text, member text, epoch int32, instance text?, rack text?, rebalance_ms int32,
+  topics [text]?, pattern text? 1+, assignor text?, owned [id uuid, partitions [int32]]?
+< throttle_ms int32 =0, error int16 =0, message text?, member text?, epoch int32 =0,
+  heartbeat_ms int32 =0, no_assignment int8 =-1
 """
 
 

@@ -25,8 +25,8 @@ def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append
 
     A compacted stream takes no record without a key, so there each record is decoded, 2 µs each;
     elsewhere none is. `max.message.bytes` is the size of the batch, as with Kafka. Its producer's
-    sequence is checked when it is appended, except in a transaction, where `Transactions.hold`
-    checks it.
+    sequence is checked when it is appended, except in a transaction, where that is done when it
+    is held.
     """
     # What clients write for a base offset means nothing.
     body = b"".join((bytes(8), memoryview(batch.data)[8:]))

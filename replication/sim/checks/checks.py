@@ -188,11 +188,11 @@ class Checks:
     def _note(
         self, index: int, command: memoryview, results: list[Any], machine: StateMachine
     ) -> None:
-        for item, result in zip(decode_commands(command), results, strict=True):
-            tag = int(item.__struct_config__.tag or 0)
+        for sent, result in zip(decode_commands(command), results, strict=True):
+            tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
-                self.violate("a command before its feature level", f"{item!r} at {index}")
-            self.groups.applied(index, item, result)
+                self.violate("a command before its feature level", f"{sent!r} at {index}")
+            item = self.groups.applied(index, sent, result)
             if isinstance(item, AppendBatch):
                 self._note_body(item, result, machine)
             elif isinstance(item, TrimStream) and isinstance(result, int):

@@ -58,6 +58,7 @@ from ...state.producers import TransactionState
 from ...state.stream import RECORD_BYTES_MAX
 from ...types import LeasedJobs, Receipt, TransactionReceipt
 from .job_model import GROUP, STREAM, JobModel
+from .kafka_model import KafkaCommand, KafkaModel
 
 GroupCommand = CommitOffset | AcquireLease | ReleaseLease | OfferJobs | WorkJobs
 GroupAndStream = tuple[str, str]
@@ -83,6 +84,7 @@ class GroupModel:
         self.committed: set[tuple[int, str, str, int]] = set()
         """Every commit that counted: Raft index, group, stream, offset."""
         self.jobs = JobModel(violate)
+        self.kafka = KafkaModel(violate)
         self._violate = violate
         self._held: dict[GroupAndStream, Held] = {}
         self._past: defaultdict[GroupAndStream, list[tuple[int, Held | None]]] = defaultdict(list)
@@ -111,6 +113,8 @@ class GroupModel:
     def go_on_after(self, lost: GroupModel) -> None:
         """Continue after a restore: clients still hold the `lost` cluster's leases and ids."""
         self._lease, self._producer = lost._lease, lost._producer
+        self.kafka.restored()
+        self._transactions = dict.fromkeys(self._transactions, TransactionState.OPEN)
 
     def check_node(self, where: str, index: int, table: GroupTable) -> None:
         """Check a node's groups against the model as of Raft index `index`."""
@@ -131,8 +135,15 @@ class GroupModel:
         at = bisect_right(past, index, key=lambda each: each[0])
         return past[at - 1][1] if at else None
 
-    def applied(self, index: int, command: Command, result: Any) -> None:
+    def applied(self, index: int, command: Command, result: Any) -> Command:
+        """Judge a command's result; return the command, or the transaction that it stands for."""
         self._index = index
+        if isinstance(command, KafkaCommand):
+            command = self.kafka.applied(command, result, self._log_ms or 0) or command
+        self._judge(command, result)
+        return command
+
+    def _judge(self, command: Command, result: Any) -> None:
         if isinstance(command, Tick):
             self._log_ms = max(command.timestamp, self._log_ms or 0)
         elif isinstance(command, RaiseLevel):

@@ -18,7 +18,7 @@ def kafka_body(records: Sequence[Record]) -> bytes:
     return b"".join(kafka_parts(batch))
 
 
-def knows_kafka(node: SimNode | None) -> bool:
-    """Tell whether the node has applied the feature level that allows Kafka's batches."""
+def knows_kafka(node: SimNode | None, level: int = 5) -> bool:
+    """Tell whether the node has applied a feature level; 5 allows Kafka's batches."""
     process = node.process if node is not None else None
-    return process is not None and process.recovered.machine.feature_level >= 5
+    return process is not None and process.recovered.machine.feature_level >= level

@@ -1,7 +1,7 @@
 """A transactional Kafka producer: its transactions appear whole and once, or not at all.
 
-It does what the leader's front end does for such a client (`calls/producers.py`): the log is told
-that a transaction begins, and gets all its records at the end.
+It does what the leader's front end does for such a client below feature level 6
+(`calls/producers.py`): the log is told that a transaction begins, and gets its records at the end.
 """
 
 from __future__ import annotations
@@ -61,7 +61,10 @@ class Transactor(Caller):
 
     def _opened(self, outcome: Any) -> None:
         if outcome is None:
-            operations = [self._operation() for _ in range(self.rng.choice((1, 2, 3)))]
+            operations = [
+                transactional_operation(self.world, self.rng, self._history)
+                for _ in range(self.rng.choice((1, 2, 3)))
+            ]
             if self.rng.random() < FENCED_SHARE:
                 self.call(_registration, partial(self._taken_over, operations))
             else:
@@ -76,15 +79,6 @@ class Transactor(Caller):
         if isinstance(outcome, tuple):
             self._holder = outcome
         self._commit(operations, former)
-
-    def _operation(self) -> Operation:
-        number = len(self._history.operations)
-        values = [b"%d.%d in a transaction" % (number, each) for each in range(2)]
-        body = kafka_body([Record(value) for value in values])
-        stream = self.rng.choice(SHARED_STREAMS)
-        operation = Operation(number, stream, values, body, self.world.scheduler.now)
-        self._history.operations.append(operation)
-        return operation
 
     def _commit(self, operations: list[Operation], holder: Holder) -> None:
         for operation in operations:
@@ -130,6 +124,16 @@ class Transactor(Caller):
         numbers = [operation.number for operation in operations]
         self.world.trace.add(f"Kafka's transaction of appends {numbers}: {outcome.value}")
         self._next()
+
+
+def transactional_operation(world: Cluster, rng: Random, history: History) -> Operation:
+    """Add an append of a Kafka batch to the history, and return it."""
+    number = len(history.operations)
+    values = [b"%d.%d in a transaction" % (number, each) for each in range(2)]
+    body = kafka_body([Record(value) for value in values])
+    operation = Operation(number, rng.choice(SHARED_STREAMS), values, body, world.scheduler.now)
+    history.operations.append(operation)
+    return operation
 
 
 def _registration(node: SimNode) -> Command:

@@ -19,7 +19,7 @@ from ...measures import Measures
 from ...peers.links import Inbox
 from ...raft.members import Members
 from ...raft.messages import Message
-from ...state.commands import AppendBatch, Command, Transact
+from ...state.commands import AppendBatch, Command, HoldBatch, Transact
 from ..limits import LIMITS
 from ..modes import DAMAGE, OLD_BYTES
 from .clock import NodeClock
@@ -313,6 +313,7 @@ class SimNode(Machine):
         assert process is not None
 
         bodies = command.appends if isinstance(command, Transact) else [command]
+        bodies = [command.append] if isinstance(command, HoldBatch) else bodies
         size = sum(len(each.body) for each in bodies if isinstance(each, AppendBatch))
 
         def settled(outcome: Any) -> None:

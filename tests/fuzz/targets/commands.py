@@ -24,6 +24,7 @@ _COMMANDS = type_of(list[Command])
 _FIELDS = {kind.tag: kind.fields for kind in type_of(Command).types}
 _BODY = encode_records([Record(b"a"), Record(None, b"k")])
 _APPEND = [1, "s", _BODY, 2, 3, 10, 11, None, None, None, bytes(16)]
+_MEMBER = ["m", None, "", "", 1, 1, {"range": b""}, b""]
 _SOUND: tuple[list[Any], ...] = (
     _APPEND,
     [1, "s", _BODY, 2, 3, 10, None, 0, [1, 0, 0], "k", bytes(16)],
@@ -41,6 +42,12 @@ _SOUND: tuple[list[Any], ...] = (
     [10, "g", "s", None, "m", 100],
     [11, "g", 110],
     [12, [_APPEND, _APPEND], [[8, "g", "s", 3, None, 80]], "k", bytes(16), 120],
+    [30, "g", [1, "consumer", "range", "m", True, {"m": _MEMBER}], None, 130],
+    [8, "g", "s", 0, None, 80, None, "", None, True, ["m", None, 1]],
+    [31, [1, 0], 0, _APPEND, 140],
+    [32, [1, 0], [[8, "g", "s", 0, None, 80]], 150],
+    [33, [1, 0], [["s", 0]], [3, "why"], False, 160],
+    [34, [1, 0], True, False, 170],
 )
 _SETTINGS = (
     "segment.bytes",

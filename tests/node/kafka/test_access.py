@@ -51,7 +51,7 @@ ROLES = {
     "DeleteTopics": "admin",
 }
 """The least role that each takes, in the order in which they are asked."""
-FOR_ALL = {"FindCoordinator", "ListGroups", "DescribeCluster"}
+FOR_ALL = {"ConsumerGroupHeartbeat", "FindCoordinator", "ListGroups", "DescribeCluster"}
 """With any token: these tell what it may know."""
 FOR_STRANGERS = {"ApiVersions", "SaslHandshake", "SaslAuthenticate"}
 FORBIDDEN = {29, 30, 53}

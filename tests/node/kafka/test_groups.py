@@ -1,4 +1,4 @@
-"""Groups: members that the leader has not heard of, since another one led until now; offsets."""
+"""Groups: members that the leader has not heard of, below feature level 6; offsets."""
 
 from __future__ import annotations
 
@@ -15,8 +15,9 @@ BILLING = {"group": "billing", "instance": None, "member": "reader-1", "generati
 """A member, as it was known to the leader before."""
 
 
-async def test_a_member_commits_what_it_has_done_and_joins_again(node: Any) -> None:
+async def test_a_member_commits_what_it_has_done_and_joins_again(old_node: Any) -> None:
     """One that is told that nobody knows it reads again what it would commit in some seconds."""
+    node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
         assert (await end.ask("Heartbeat", **BILLING))["error"] == REBALANCE_IN_PROGRESS

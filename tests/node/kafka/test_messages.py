@@ -25,6 +25,8 @@ CASES = [
     for message in MESSAGES.values()
     for version in range(message.oldest, message.newest + 1)
 ]
+SHARED_CASES = [case for case in CASES if "ConsumerGroupHeartbeat" not in case.id]
+"""kafka-python lacks that one; `test_rosters.py` has librdkafka send it and read the answer."""
 
 
 def theirs(name: str) -> Any:
@@ -59,7 +61,7 @@ def read(structure: Structure, message: Message, version: int, data: bytes) -> A
     return structure.read(reader)
 
 
-@pytest.mark.parametrize(("message", "version"), CASES)
+@pytest.mark.parametrize(("message", "version"), SHARED_CASES)
 def test_both_write_the_same(message: Message, version: int) -> None:
     chance = random.Random(version)
     for structure, kind in ((message.request, "Request"), (message.answer, "Response")):

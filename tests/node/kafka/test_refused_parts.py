@@ -89,7 +89,9 @@ REFUSED: dict[str, Callable[[KafkaEnd, dict[str, Any]], Awaitable[Any]]] = {
 
 
 @pytest.mark.parametrize("way", REFUSED)
-async def test_a_refused_part_makes_the_commit_fail(node: Any, way: str) -> None:
+async def test_a_refused_part_makes_the_commit_fail(any_node: Any, way: str) -> None:
+    """Also at the next leader, where the transaction outlives this one."""
+    node = any_node
     await node.create("orders")
     await node.create("states", **{"cleanup.policy": "compact"})
     async with kafka(node.config.http) as end:
@@ -97,6 +99,8 @@ async def test_a_refused_part_makes_the_commit_fail(node: Any, way: str) -> None
         await add(end, who)
         assert await send(end, who, 0, b"before") == 0
         assert await REFUSED[way](end, who) not in (0, [0])
+        if node.replica.held.are_kept:
+            await node.restart()
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
 
@@ -132,7 +136,8 @@ async def test_a_position_in_an_earlier_topic_makes_the_commit_fail(node: Any) -
     assert await values(node) == []
 
 
-async def test_who_goes_on_after_a_final_refusal_fills_no_memory(node: Any) -> None:
+async def test_who_goes_on_after_a_final_refusal_fills_no_memory(old_node: Any) -> None:
+    node = old_node
     await node.create("states", **{"cleanup.policy": "compact"})
     async with kafka(node.config.http) as end:
         who = await registered(end)
@@ -144,7 +149,8 @@ async def test_who_goes_on_after_a_final_refusal_fills_no_memory(node: Any) -> N
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
 
 
-async def test_a_part_that_comes_again_and_is_taken_is_no_longer_refused(node: Any) -> None:
+async def test_a_part_that_comes_again_and_is_taken_is_no_longer_refused(any_node: Any) -> None:
+    node = any_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
         who = await registered(end)

@@ -1,28 +1,31 @@
-"""Transactions whose leader is gone: what was held of them is lost, and each producer is told so by
-the number that lets it abort, and go on.
+"""Transactions outlive their leader. Below feature level 6, or after their timeout, they are lost:
+each producer is told so by the number that lets it abort, and go on.
 """
 
 from __future__ import annotations
 
 from typing import Any
 
-from support.kafka import KafkaEnd, batch, kafka, of, one
+from support.kafka import KafkaEnd, batch, kafka, of, one, raise_level
 
 TILL = {"transactional_id": "till"}
 PLACES = [{"name": "orders", "partitions": [0]}]
 ABORTABLE, INVALID_MAPPING, UNKNOWN_PRODUCER, UNKNOWN_MEMBER = 120, 49, 59, 25
 UNSTABLE_OFFSET = 88
+LOST = [ABORTABLE, UNKNOWN_PRODUCER, INVALID_MAPPING, UNKNOWN_MEMBER]
+OUTSIDER = {"group": "billing", "generation": -1, "member": "", "instance": None}
+PLACE = of("orders", offset=1, leader_epoch=-1, metadata="")
 
 
-async def test_a_transaction_that_is_lost_is_aborted(node: Any) -> None:
+async def test_a_transaction_that_is_lost_is_aborted(old_node: Any) -> None:
+    node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
         who = await registered(end)
         assert await numbers(end, who) == [0, 0, 0, 0]
 
         await node.restart()
-        lost = [ABORTABLE, UNKNOWN_PRODUCER, INVALID_MAPPING, UNKNOWN_MEMBER]
-        assert await numbers(end, who) == lost
+        assert await numbers(end, who) == LOST
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
 
@@ -31,8 +34,9 @@ async def test_a_transaction_that_is_lost_is_aborted(node: Any) -> None:
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["a"]
 
 
-async def test_who_was_told_that_it_is_lost_may_begin_the_next_one(node: Any) -> None:
+async def test_who_was_told_that_it_is_lost_may_begin_the_next_one(old_node: Any) -> None:
     """Only there: an answer that got lost with its connection told nobody anything."""
+    node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:
         who = await registered(end)
@@ -43,24 +47,18 @@ async def test_who_was_told_that_it_is_lost_may_begin_the_next_one(node: Any) ->
 
 
 async def test_who_takes_a_partition_over_waits_for_transactions_that_are_to_commit_there(
-    node: Any,
+    any_node: Any,
 ) -> None:
     """Else it would begin where they began, and their work be done twice."""
+    node = any_node
     await node.create("orders")
-    billing = {"group": "billing", "member": None, "epoch": -1, "topics": PLACES}
     async with kafka(node.config.http) as end:
         who = await registered(end)
-
-        async def position(only_stable: bool) -> tuple[int, int]:
-            answer = await end.ask("OffsetFetch", groups=[billing], only_stable=only_stable)
-            place = one(answer["groups"][0]["topics"])
-            return place["offset"], place["error"]
-
         await numbers(end, who)
-        assert await position(only_stable=True) == (-1, UNSTABLE_OFFSET)
-        assert await position(only_stable=False) == (-1, 0)
+        assert await position(end, only_stable=True) == (-1, UNSTABLE_OFFSET)
+        assert await position(end, only_stable=False) == (-1, 0)
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
-        assert await position(only_stable=True) == (1, 0)
+        assert await position(end, only_stable=True) == (1, 0)
 
 
 def error_of(answer: dict[str, Any]) -> int:
@@ -68,24 +66,89 @@ def error_of(answer: dict[str, Any]) -> int:
     return answer["error"] if "error" in answer else one(answer["topics"])["error"]
 
 
-async def registered(end: KafkaEnd) -> dict[str, Any]:
+async def registered(end: KafkaEnd, transaction_ms: int = 60_000) -> dict[str, Any]:
     """Return what a new producer says of itself in each request."""
     made = await end.ask(
-        "InitProducerId", **TILL, transaction_ms=60_000, producer_id=-1, producer_epoch=-1
+        "InitProducerId", **TILL, transaction_ms=transaction_ms, producer_id=-1, producer_epoch=-1
     )
     return TILL | {name: made[name] for name in ("producer_id", "producer_epoch")}
 
 
-async def numbers(end: KafkaEnd, who: dict[str, Any]) -> list[int]:
+async def numbers(end: KafkaEnd, who: dict[str, Any], sequence: int = 0) -> list[int]:
     """Send what belongs into a transaction, and return Kafka's number of each answer's error."""
-    group = {"group": "billing", "generation": -1, "member": "", "instance": None}
-    place = of("orders", offset=1, leader_epoch=-1, metadata="")
-    producer = who["producer_id"], who["producer_epoch"], 0
+    producer = *holder_of(who), sequence
     records = of("orders", records=[batch(b"a", producer=producer, is_transactional=True)])
     answers = [
         await end.ask("AddPartitionsToTxn", **who, topics=PLACES),
         await end.ask("Produce", **TILL, acks=-1, timeout_ms=30_000, topics=records),
         await end.ask("AddOffsetsToTxn", **who, group="billing"),
-        await end.ask("TxnOffsetCommit", **who, **group, topics=place),
+        await end.ask("TxnOffsetCommit", **who, **OUTSIDER, topics=PLACE),
     ]
     return [error_of(answer) for answer in answers]
+
+
+async def test_a_transaction_outlives_its_leader_with_its_offsets(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        assert await numbers(end, who) == [0, 0, 0, 0]
+        await node.restart()
+        assert await position(end, only_stable=True) == (-1, UNSTABLE_OFFSET)
+        assert await numbers(end, who) == [0, 0, 0, 0], "the answers were lost"
+        for _ in range(2):
+            await node.restart()
+            assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+        assert (await end.ask("EndTxn", **who, commits=False))["error"] == INVALID_MAPPING
+        assert await position(end, only_stable=True) == (1, 0)
+    assert [record["value"] for record in (await node.read("orders"))["records"]] == ["a"]
+
+
+async def test_one_that_times_out_frees_its_offsets_without_a_request(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end, transaction_ms=1)
+        await end.ask("TxnOffsetCommit", **who, **OUTSIDER, topics=PLACE)
+        await node.until(lambda: node.replica.held.is_lost(holder_of(who)))
+        assert await position(end, only_stable=True) == (-1, 0)
+        assert await numbers(end, who) == LOST
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+        for wanted in (ABORTABLE, 0):  # who was told may begin the next one
+            assert error_of(await end.ask("AddPartitionsToTxn", **who, topics=PLACES)) == wanted
+
+
+async def test_a_part_behind_the_end_opens_no_transaction(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        for commits in (True, False):
+            assert error_of(await end.ask("AddOffsetsToTxn", **who, group="billing")) == 0
+            assert (await end.ask("EndTxn", **who, commits=commits))["error"] == 0
+            late = await end.ask("TxnOffsetCommit", **who, **OUTSIDER, topics=PLACE)
+            assert error_of(late) == UNKNOWN_MEMBER
+        assert await numbers(end, who) == [0, 0, 0, 0]
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+
+
+async def test_a_producer_goes_on_when_the_level_rises_in_its_transaction(old_node: Any) -> None:
+    await old_node.create("orders")
+    async with kafka(old_node.config.http) as end:
+        who = await registered(end)
+        assert await numbers(end, who) == [0, 0, 0, 0]
+        await raise_level(old_node)
+        assert await numbers(end, who, 1) == [0, 0, 0, 0]
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+        assert await numbers(end, who, 2) == [0, 0, 0, 0]
+        await old_node.restart()
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert len((await old_node.read("orders"))["records"]) == 3
+
+
+async def position(end: KafkaEnd, *, only_stable: bool) -> tuple[int, int]:
+    billing = {"group": "billing", "member": None, "epoch": -1, "topics": PLACES}
+    answer = await end.ask("OffsetFetch", groups=[billing], only_stable=only_stable)
+    place = one(answer["groups"][0]["topics"])
+    return place["offset"], place["error"]
+
+
+def holder_of(who: dict[str, Any]) -> tuple[int, int]:
+    return who["producer_id"], who["producer_epoch"]

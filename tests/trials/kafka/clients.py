@@ -4,7 +4,7 @@ A client is a program beside this one, `with_NAME`. It sends the numbers that it
 standard input to one topic, as an idempotent producer, and says `sent N` once N is acknowledged.
 Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
 says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
-topic.
+topic. The Python clients say `joined 0` whenever their first consumer gets its partitions.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ class Work:
         for topic in self.topics:
             cluster.client().create_stream(topic)
         nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
-        self.sent, self.seen = Told(), Told()
+        self.sent, self.seen, self.joined = Told(), Told(), Told()
         self.troubles: list[str] = []
         """What else it said."""
         self.count = 0
@@ -101,7 +101,7 @@ class Work:
         with self._process.stdout as lines:
             for line in lines:
                 word, _, rest = line.partition(" ")
-                if word in ("sent", "seen"):
+                if word in ("sent", "seen", "joined"):
                     getattr(self, word).hear(int(rest))
                 else:
                     self.troubles.append(line.strip())
@@ -133,6 +133,8 @@ class Work:
             "topics with one lost, doubled or moved": wrong,
             "never seen": self.count - len(self.seen.numbers),
             "seen again": self.seen.numbers.total() - len(self.seen.numbers),
+            "joined again": max(0, self.joined.numbers.total() - 1),
+            "errors handled": sum(line.startswith("again") for line in self.troubles),
             "longest without an acknowledgement, s": round(self.sent.longest_gap_s, 2),
             "longest without one seen, s": round(self.seen.longest_gap_s, 2),
         }

@@ -29,52 +29,48 @@ def tell_sent(number: str, sent: asyncio.Future[object]) -> None:
     print("again" if sent.exception() else "sent", number, flush=True)
 
 
-class Turns(ConsumerRebalanceListener):
-    """The consumer joins its group in the background. Whoever has a transaction open meanwhile
-    reads its records again, since they were not committed when the group was asked.
-    """
+class Handover(ConsumerRebalanceListener):
+    """The copier of `docs/kafka.md`, for one partition."""
 
     def __init__(self) -> None:
-        self.lock = asyncio.Lock()
+        self.busy = asyncio.Lock()
+        self.producer: AIOKafkaProducer | None = None
 
     async def on_partitions_revoked(self, _: object) -> None:
-        await self.lock.acquire()
+        async with self.busy:
+            if self.producer is not None:
+                await self.producer.stop()
+            self.producer = None
 
     async def on_partitions_assigned(self, _: object) -> None:
-        self.lock.release()
+        print("joined 0", flush=True)
 
 
 async def copy() -> None:
+    """Copy in transactions; any error ends the program."""
     options = GROUP | {"group_id": NUMBERS, "isolation_level": "read_committed"}
-    turns, consumer = Turns(), AIOKafkaConsumer(**AT, **options)
-    consumer.subscribe([NUMBERS], listener=turns)
+    handover, consumer = Handover(), AIOKafkaConsumer(**AT, **options)
+    consumer.subscribe([NUMBERS], listener=handover)
     async with consumer:
         while True:
-            try:
-                async with AIOKafkaProducer(**AT, transactional_id=NUMBERS) as producer:
-                    async with turns.lock:  # the last transaction is over now, one way or another
-                        await seek_to_committed(consumer)
-                    while True:
-                        async with turns.lock:
-                            await copy_some(consumer, producer)
-            except KafkaError as error:
-                print("again", repr(error), flush=True)
+            found = await consumer.getmany(timeout_ms=50)
+            async with handover.busy:
+                for place, records in found.items():
+                    if handover.producer is not None:
+                        await copy_some(handover.producer, place, records)
+                        continue
+                    handover.producer = AIOKafkaProducer(**AT, transactional_id=NUMBERS)
+                    await handover.producer.start()
+                    consumer.seek(place, await consumer.committed(place) or 0)
 
 
-async def seek_to_committed(consumer: AIOKafkaConsumer) -> None:
-    """aiokafka's own fails without a partition, and stays where it is if nothing was committed."""
-    for partition in consumer.assignment():
-        consumer.seek(partition, await consumer.committed(partition) or 0)
-
-
-async def copy_some(consumer: AIOKafkaConsumer, producer: AIOKafkaProducer) -> None:
-    """Copy what there is in one transaction."""
-    for place, records in (await consumer.getmany(timeout_ms=50)).items():
-        async with producer.transaction():
-            for record in records:
-                await producer.send(COPIES, record.value)
-            offsets = {place: records[-1].offset + 1}
-            await producer.send_offsets_to_transaction(offsets, NUMBERS)
+async def copy_some(
+    producer: AIOKafkaProducer, place: TopicPartition, records: list[ConsumerRecord]
+) -> None:
+    async with producer.transaction():
+        for record in records:
+            await producer.send(COPIES, record.value)
+        await producer.send_offsets_to_transaction({place: records[-1].offset + 1}, NUMBERS)
 
 
 async def consume() -> None:

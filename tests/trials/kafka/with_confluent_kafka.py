@@ -32,7 +32,7 @@ def tell_sent(error: object, message: Message) -> None:
 
 def copy() -> None:
     consumer = Consumer(GROUP | {"group.id": NUMBERS, "isolation.level": "read_committed"})
-    consumer.subscribe([NUMBERS])
+    consumer.subscribe([NUMBERS], on_assign=lambda *_: tell("joined 0"))
     while True:
         producer = Producer(AT | {"transactional.id": NUMBERS})
         try:

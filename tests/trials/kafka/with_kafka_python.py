@@ -7,7 +7,7 @@ for it, and wait for ever.
 import sys
 from threading import Thread
 
-from kafka import KafkaConsumer, KafkaProducer
+from kafka import ConsumerRebalanceListener, KafkaConsumer, KafkaProducer
 from kafka.errors import KafkaError
 
 _, NODES, NUMBERS = sys.argv
@@ -31,8 +31,17 @@ def produce() -> None:
     producer.flush()
 
 
+class Joins(ConsumerRebalanceListener):
+    def on_partitions_revoked(self, _: object) -> None:
+        pass
+
+    def on_partitions_assigned(self, _: object) -> None:
+        tell("joined 0")
+
+
 def consume() -> None:
-    consumer = KafkaConsumer(NUMBERS, **AT, **GROUP, group_id=NUMBERS)
+    consumer = KafkaConsumer(**AT, **GROUP, group_id=NUMBERS)
+    consumer.subscribe([NUMBERS], listener=Joins())
     while True:
         found = consumer.poll(timeout_ms=50)
         for records in found.values():

@@ -1,0 +1,67 @@
+"""A member of a consumer group, and the protocols that it offers."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from ....replication.rosters import MemberRow
+from ..protocol.errors import Refusal
+from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
+
+CONSUMER: Final = "consumer"
+"""The protocol type of consumers; the metadata of other types is opaque."""
+_VERSION: Final = struct.Struct(">h")
+_TOPICS: Final = Array(KINDS["text"])
+
+
+@dataclass(slots=True, eq=False)
+class Member:
+    row: MemberRow
+    """The member as its last JoinGroup described it; its id is empty before the first join."""
+    answer: asyncio.Future[Values] | None = None
+    """The pending answer to its JoinGroup or SyncGroup."""
+    silence: asyncio.TimerHandle | None = None
+
+    @property
+    def id(self) -> str:
+        return self.row.id
+
+    @property
+    def waits(self) -> bool:
+        return self.answer is not None and not self.answer.done()
+
+    def tell(self, answer: Values | Refusal) -> None:
+        """Answer the request that waits, if one does."""
+        if self.answer is None or self.answer.done():
+            return
+        if isinstance(answer, Refusal):
+            self.answer.set_exception(answer)
+        else:
+            self.answer.set_result(answer)
+
+
+def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:
+    """Return the topics that a consumer subscribes to; None if its metadata does not tell."""
+    reader = Reader(row.protocols.get(protocol or "", b""))
+    try:
+        reader.number(_VERSION)  # every version goes on with the topics
+        return set(_TOPICS.read(reader) or ())
+    except MalformedRequest:
+        return None
+
+
+def common_protocols(rows: Sequence[MemberRow]) -> list[str]:
+    """Return the protocols that all members support, in the first member's order."""
+    return [name for name in rows[0].protocols if all(name in each.protocols for each in rows)]
+
+
+def chosen_protocol(rows: Sequence[MemberRow]) -> str:
+    """Return the common protocol that most members prefer."""
+    common = common_protocols(rows)
+    votes = Counter(next(n for n in each.protocols if n in common) for each in rows)
+    return max(common, key=votes.__getitem__)

@@ -1,0 +1,95 @@
+"""Transactions of Kafka's producers whose parts the replicated state holds (feature level 6)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from ..engine.engine import Engine
+from ..rosters import Committer
+from ..state.commands import EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
+from ..state.machine import StateMachine
+from ..types import Append, OffsetCommit
+from .groups import Groups
+from .writes import Writes, batch_of
+
+_DETAIL_CHARS_MAX = 500
+
+
+class HeldTransactions:
+    """The leader's calls. The writes among them raise the errors of `Producers`; parts also
+    ProducerExpired if their transaction is lost, and TransactionEnded if it has failed.
+    """
+
+    def __init__(self, writes: Writes, groups: Groups) -> None:
+        self._writes = writes
+        self._groups = groups
+        self._machine: StateMachine
+
+    def attach(self, engine: Engine) -> None:
+        self._machine = engine.machine
+
+    @property
+    def are_kept(self) -> bool:
+        """True once all members of the cluster know these commands."""
+        return self._machine.feature_level >= 6
+
+    def is_lost(self, producer: tuple[int, int]) -> bool:
+        """Return whether the producer has to abort, because its transaction's parts are gone."""
+        return self._machine.held.is_lost(producer)
+
+    def offsets(self) -> set[tuple[str, str]]:
+        """Return the (group, stream) pairs in which an open transaction will commit an offset."""
+        return self._machine.held.offsets()
+
+    async def hold(
+        self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float
+    ) -> None:
+        """Hold a batch; a repeat is no error. Raises an append's errors, and LimitReached."""
+        size = len(append.body)
+        # Clients retry this until there is room: spare the log their bytes.
+        if (refusal := self._machine.held.refusal_of_room(size)) is not None:
+            raise refusal
+        now_ms = self._writes.wall_ms()
+        command = HoldBatch(producer, sequence, batch_of(append, now_ms, None), now_ms)
+        await self._writes.call(command, timeout_s, body_bytes=size)
+
+    async def hold_offsets(
+        self,
+        producer: tuple[int, int],
+        commits: Sequence[OffsetCommit],
+        committer: Committer | None,
+        *,
+        timeout_s: float,
+    ) -> None:
+        """Hold all of the offsets or none. Raises StaleMember, LimitReached."""
+        parts = [replace(self._groups.command_of(each), committer=committer) for each in commits]
+        size = sum(len(each.metadata) for each in commits)
+        command = HoldOffsets(producer, parts, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s, body_bytes=size)
+
+    async def refuse(
+        self,
+        producer: tuple[int, int],
+        parts: list[Part],
+        error: tuple[int, str],
+        *,
+        is_final: bool,
+        timeout_s: float,
+    ) -> None:
+        """Note refused parts, with Kafka's error code and text; `is_final`: none comes again."""
+        error = error[0], error[1][:_DETAIL_CHARS_MAX]
+        command = RefuseParts(producer, parts, error, is_final, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s)
+
+    async def end(
+        self, producer: tuple[int, int], *, commits: bool, is_begun: bool, timeout_s: float
+    ) -> None:
+        """Commit or abort; a repeat is no error. `is_begun`: it may be one without parts.
+
+        Raises TransactionEnded if it ended the other way, is lost, or lacks a refused part; and the
+        refusals of `Groups.transact`, after which it is lost.
+        """
+        command = EndTransaction(producer, commits, is_begun, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s)

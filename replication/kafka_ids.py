@@ -1,0 +1,15 @@
+"""The ids of Kafka's producers, which differ from cluster to cluster from feature level 6 on."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from xxhash import xxh3_64_intdigest
+
+KAFKA_IDS: Final = 2**51
+"""The lowest id that tells of its cluster. All stay below 2**53, which JSON keeps exactly."""
+
+
+def kafka_base(cluster_id: str | None) -> int:
+    """Return the number from which a cluster counts the ids of Kafka's producers."""
+    return KAFKA_IDS + xxh3_64_intdigest(str(cluster_id).encode()) % KAFKA_IDS

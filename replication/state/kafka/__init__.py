@@ -1,0 +1,1 @@
+"""The replicated state that only Kafka's clients use."""

@@ -1,0 +1,272 @@
+"""The open transactions of Kafka's producers: their parts, held until the commit writes them.
+
+The first part opens a transaction. The commit is a `Transact` of all parts, so no reader sees a
+part of one, and an aborted one leaves nothing in a stream.
+
+A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
+be committed, or a leader held it in memory below feature level 6. Its producer must abort it.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from ...errors import (
+    LimitReached,
+    OutOfOrderSequence,
+    ProducerExpired,
+    Refused,
+    Throttled,
+    TransactionEnded,
+    unknown_stream,
+)
+from ...levels import NEWEST_LEVEL
+from ...limits import LIMITS, refusal
+from ..commands import (
+    AppendBatch,
+    CommitOffset,
+    EndTransaction,
+    HoldBatch,
+    HoldOffsets,
+    Part,
+    RefuseParts,
+    Transact,
+)
+from ..dedupe import Appended
+from ..producers import ProducerTable, TransactionState
+from ..settings import APPEND_BYTES
+from ..stream import Stream
+from .rosters import RosterTable
+
+PART_BYTES = 256
+"""Overhead counted for each part, so that many small ones are bounded too."""
+REFUSED_MAX = 1_000
+"""Limit of a transaction's refused parts that may be sent again; with more it fails."""
+TIMEOUT_MS = 60_000
+"""Transaction timeout of a producer that registered below feature level 6."""
+
+
+class Held(msgspec.Struct, array_like=True, tag=31):
+    """An open transaction; also a section of the checkpoint, from feature level 6 on."""
+
+    producer_id: int
+    ends_at: int
+    """Log time at which it is lost."""
+    size: int = 0
+    appends: list[AppendBatch] = []
+    commits: list[CommitOffset] = []
+    refused: list[Part] = []
+    """Parts that were refused and not sent again yet; it is not committed without them."""
+    failure: tuple[int, str] | None = None
+    """Kafka's error code and text for a part that will not come again; later parts get it too."""
+
+
+class HeldTable:
+    def __init__(
+        self,
+        streams: Mapping[str, Stream],
+        producers: ProducerTable,
+        rosters: RosterTable,
+        append_bytes_max: Callable[[], int],
+    ) -> None:
+        self._streams = streams
+        self._producers = producers
+        self._rosters = rosters
+        self._append_bytes_max = append_bytes_max
+        self.by_producer: dict[int, Held] = {}
+        self.size = 0
+        """Bytes of all open transactions."""
+        self.due_at = math.inf
+        """Log time before which no transaction times out."""
+
+    # ---- queries
+
+    @property
+    def bytes_max(self) -> int:
+        """Limit of one transaction, which rises with that of an append."""
+        return LIMITS["kafka_transaction"].most + self._append_bytes_max() - APPEND_BYTES
+
+    def is_lost(self, holder: tuple[int, int]) -> bool:
+        is_open = self._producers.transaction(holder) is TransactionState.OPEN
+        return is_open and holder[0] not in self.by_producer
+
+    def appends_of(self, producer_id: int) -> list[AppendBatch]:
+        held = self.by_producer.get(producer_id)
+        return held.appends if held is not None else []
+
+    def offsets(self) -> set[tuple[str, str]]:
+        """Return the (group, stream) pairs in which an open transaction will commit an offset."""
+        return {(c.group, c.stream) for held in self.by_producer.values() for c in held.commits}
+
+    def refusal_of_room(self, size: int) -> Refused | None:
+        """Return the refusal of `size` more bytes, which ends when other transactions do."""
+        if self.size + size > LIMITS["kafka_transactions"].most:
+            return refusal("kafka_transactions", NEWEST_LEVEL, {}, Throttled)
+        return None
+
+    # ---- parts
+
+    def hold_batch(self, command: HoldBatch, index: int, term: int, now: int) -> Refused | None:
+        """Hold a batch, unless it is here already. `now` is the log time."""
+        holder, append = command.producer, command.append
+        stream = self._streams.get(append.stream)
+        if (refused := self._refusal_of_part(holder)) is not None:
+            return refused
+        if stream is None:
+            return unknown_stream(append.stream)
+        producer, stamp = self._producers[holder[0]], (*holder, command.sequence)
+        if not producer.timeout_ms:  # its sequences so far were in a leader's memory
+            producer.gaps_before = max(producer.gaps_before, 1)
+        repeat = self._producers.kafka_repeat(stamp, stream.id, append.count)
+        if isinstance(repeat, Refused):
+            return repeat
+        if repeat is not None and repeat.index <= producer.gaps_before:
+            return OutOfOrderSequence(f"sequence {command.sequence} was aborted")
+        if repeat is None:
+            refused = stream.refusal_of(append, stream.next_offset)
+            held = refused or self._take(holder, PART_BYTES + len(append.body), now)
+            if isinstance(held, Refused):
+                return held
+            held.appends.append(append)
+            sent = Appended(-1, append.count, 0, term, index, append.digest, now, holder[1])
+            self._producers.remember(stamp, stream.id, sent, now)
+        self._redeem(holder[0], {(append.stream, command.sequence)})
+        return None
+
+    def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
+        """Hold all of the offsets or none.
+
+        Their member is judged now, and not again at the commit: a member that takes its partitions
+        over meanwhile waits for the transaction's end (KIP-447).
+        """
+        refused, size = self._refusal_of_part(command.producer), 0
+        for commit in command.commits:
+            refused = refused or self._rosters.refusal_of(commit.group, commit.committer)
+            size += PART_BYTES + len(commit.group) + len(commit.stream) + len(commit.metadata)
+        held = refused or self._take(command.producer, size, now)
+        if isinstance(held, Refused):
+            return held
+        held.commits += (replace(commit, committer=None) for commit in command.commits)
+        self._redeem(held.producer_id, {(each.group, each.stream) for each in command.commits})
+        return None
+
+    def refuse(self, command: RefuseParts, now: int) -> None:
+        """Make the transaction fail unless the parts are sent again; if final, in any case."""
+        holder = command.producer
+        if self._refusal_of_part(holder) is not None:
+            return
+        size = sum(PART_BYTES + len(name) + len(str(place)) for name, place in command.parts)
+        held = self._take(holder, size, now)
+        if not (isinstance(held, Refused) or command.is_final):
+            held.refused = list(dict.fromkeys((*held.refused, *command.parts)))
+            if len(held.refused) <= REFUSED_MAX:
+                return
+        # Nothing can save it, so its parts make room. Without room for the reason it is lost.
+        self._producers.mark(holder, TransactionState.OPEN, now)
+        self.drop(holder[0])
+        size = PART_BYTES + len(command.error[1])
+        if self.refusal_of_room(size) is None:
+            self.load(Held(holder[0], self._end_of(holder, now), size, failure=command.error))
+
+    def _refusal_of_part(self, holder: tuple[int, int]) -> Refused | None:
+        state = self._producers.transaction(holder)
+        if state is not TransactionState.OPEN:
+            return state if isinstance(state, Refused) else None
+        held = self.by_producer.get(holder[0])
+        if held is None:
+            return ProducerExpired("its transaction is lost: begin it again")
+        if held.failure is not None:
+            return TransactionEnded(held.failure[1], state=state.name, error=held.failure[0])
+        return None
+
+    def _take(self, holder: tuple[int, int], size: int, now: int) -> Held | Refused:
+        """Return the transaction with room for `size` more bytes; open it if need be."""
+        is_open = self._producers.transaction(holder) is TransactionState.OPEN
+        held = self.by_producer[holder[0]] if is_open else None
+        total, most = size + (held.size if held else 0), self.bytes_max
+        if total > most:
+            # Told that a batch is too large, some clients would send it again in parts.
+            detail = f"a transaction of {total} bytes; at most {most} are kept"
+            return LimitReached(detail, limit="kafka_transaction", limit_count=most)
+        if (refused := self.refusal_of_room(size)) is not None:
+            return refused
+        held = held or self._open(holder, now)
+        held.size += size
+        self.size += size
+        return held
+
+    def _open(self, holder: tuple[int, int], now: int) -> Held:
+        self._producers.mark(holder, TransactionState.OPEN, now)
+        self.load(Held(holder[0], self._end_of(holder, now)))
+        return self.by_producer[holder[0]]
+
+    def _end_of(self, holder: tuple[int, int], now: int) -> int:
+        return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
+
+    def _redeem(self, producer_id: int, parts: set[Part]) -> None:
+        held = self.by_producer.get(producer_id)
+        if held is not None and held.refused:
+            held.refused = [part for part in held.refused if part not in parts]
+
+    # ---- ends
+
+    def end(self, command: EndTransaction, index: int, now: int) -> Transact | Refused | None:
+        """End the transaction, and return the command that is to write it, if any."""
+        holder = command.producer
+        state = self._producers.transaction(holder)
+        if isinstance(state, Refused):
+            return state
+        if command.is_begun and state is not TransactionState.OPEN:
+            self._open(holder, now)  # it has no parts
+        elif command.commits and state is TransactionState.COMMITTED:
+            return None  # only the answer was lost
+        held = self.drop(holder[0])
+        if not command.commits:
+            # Some clients count the batches that were refused, or never sent.
+            refused = self._producers.mark(holder, TransactionState.ABORTED, now)
+            if refused is None:
+                self._producers[holder[0]].gaps_before = index
+            return refused
+        if held is None:
+            return TransactionEnded("its transaction is lost: begin it again", state=state.name)
+        if held.failure is not None or held.refused:
+            detail = "a part of it was refused, and did not come again"
+            return TransactionEnded(detail, state=state.name)
+        at = command.timestamp
+        appends = [replace(each, timestamp=at) for each in held.appends]
+        commits = [replace(each, timestamp=at) for each in held.commits]
+        return Transact(appends, commits, None, b"", at, producer=holder)
+
+    def expire(self, now: int) -> None:
+        """Drop the transactions whose time is over at log time `now`."""
+        for held in [each for each in self.by_producer.values() if each.ends_at <= now]:
+            self.drop(held.producer_id)
+        self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
+
+    def lose_all(self) -> None:
+        """Lose every open transaction: it may have parts that this data lacks."""
+        for producer_id in list(self.by_producer):
+            self.drop(producer_id)
+
+    def drop(self, producer_id: int) -> Held | None:
+        held = self.by_producer.pop(producer_id, None)
+        self.size -= held.size if held is not None else 0
+        return held
+
+    # ---- the checkpoint
+
+    def dump(self) -> list[Held]:
+        return [
+            replace(each, appends=each.appends.copy(), commits=each.commits.copy())
+            for each in self.by_producer.values()
+        ]
+
+    def load(self, held: Held) -> None:
+        self.drop(held.producer_id)
+        self.by_producer[held.producer_id] = held
+        self.size += held.size
+        self.due_at = min(self.due_at, held.ends_at)

@@ -1,0 +1,111 @@
+"""The rosters of Kafka's consumer groups, and the rule for who may commit their offsets.
+
+The leader's coordinator runs the rebalances, and writes each result here before any member hears of
+it. So a commit is judged by the log's order: once a partition has another owner, no commit of the
+former one is applied, whichever node leads.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from ...errors import Refused, StaleMember
+from ...levels import NEWEST_LEVEL
+from ...limits import LIMITS, refusal
+from ...rosters import Committer, Roster
+from ..commands import PutGroup
+
+_BYTES_PER_SECTION = 1 << 20
+
+
+class RosterRows(msgspec.Struct, frozen=True, array_like=True, tag=30):
+    """Rosters, in a checkpoint that has any: builds below feature level 6 do not know it."""
+
+    rows: list[tuple[str, Roster]]
+
+
+class RosterTable:
+    def __init__(self) -> None:
+        self.by_group: dict[str, Roster] = {}
+        self._empty: dict[str, None] = {}
+        """Names of the groups without members, the one that is empty for longest first."""
+        self.size = 0
+        """Bytes of all members (`MemberRow.size`)."""
+
+    @property
+    def living_count(self) -> int:
+        """Number of groups with members."""
+        return len(self.by_group) - len(self._empty)
+
+    def has_members(self, group: str) -> bool:
+        return group in self.by_group and group not in self._empty
+
+    def refusal_of(self, group: str, committer: Committer | None) -> StaleMember | None:
+        """Return the refusal of a commit whose partition may be another member's by now."""
+        if committer is None or (committer.generation < 0 and not self.has_members(group)):
+            return None
+        roster, instance = self.by_group.get(group, Roster()), committer.instance
+        if committer.member not in roster.members:
+            if instance is not None and any(
+                each.instance == instance for each in roster.members.values()
+            ):
+                return StaleMember(f"{instance} has joined again since", reason="replaced")
+            return StaleMember(f"{committer.member} is no member of {group}", reason="unknown")
+        if committer.generation != roster.generation:
+            detail = f"the generation of {group} is {roster.generation}"
+            return StaleMember(detail, reason="generation")
+        return None
+
+    def put(self, command: PutGroup) -> Refused | None:
+        """Replace a group's roster. At the limit of groups, one without members makes room."""
+        name, roster = command.name, command.roster
+        known = self.by_group.get(name, Roster())
+        if command.removed is not None:
+            removed = set(command.removed)
+            kept = {key: row for key, row in known.members.items() if key not in removed}
+            roster = replace(roster, members={**kept, **roster.members})
+        growth = _size_of(roster) - _size_of(known)
+        if growth > 0 and self.size + growth > LIMITS["kafka_members"].most:
+            return refusal("kafka_members", NEWEST_LEVEL, {})
+        if name not in self.by_group and len(self.by_group) >= LIMITS["kafka_groups"].most:
+            if not self._empty:
+                return refusal("kafka_groups", NEWEST_LEVEL, {})
+            self.forget(next(iter(self._empty)))
+        self.load([(name, roster)])
+        return None
+
+    def forget(self, group: str) -> bool:
+        """Forget a group; return whether there was one."""
+        roster = self.by_group.pop(group, None)
+        self._empty.pop(group, None)
+        self.size -= _size_of(roster) if roster is not None else 0
+        return roster is not None
+
+    def load(self, rows: list[tuple[str, Roster]]) -> None:
+        for name, roster in rows:
+            self.forget(name)
+            self.by_group[name] = roster
+            self.size += _size_of(roster)
+            if not roster.members:
+                self._empty[name] = None
+
+
+def roster_sections(rosters: Mapping[str, Roster]) -> Iterator[RosterRows]:
+    """Yield the checkpoint's sections, small enough to be packed without holding up the loop."""
+    rows: list[tuple[str, Roster]] = []
+    size = 0
+    for name, roster in rosters.items():
+        rows.append((name, roster))
+        size += len(name) + _size_of(roster)
+        if size >= _BYTES_PER_SECTION:
+            yield RosterRows(rows)
+            rows, size = [], 0
+    if rows:
+        yield RosterRows(rows)
+
+
+def _size_of(roster: Roster) -> int:
+    return sum(row.size for row in roster.members.values())

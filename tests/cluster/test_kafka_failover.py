@@ -1,0 +1,84 @@
+"""Kafka's clients do not notice that the leader dies: no consumer joins again, and no transaction
+is lost. `test_kafka_clients.py` has kafka-python, which leaks sockets, in a process of its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import Any
+
+import aiokafka
+import confluent_kafka
+
+from cute_logger.testing import CuteCluster
+
+DEADLINE_S = 60.0
+
+
+def nodes_of(cluster: CuteCluster) -> str:
+    for topic in ("orders", "copies"):
+        cluster.client().create_stream(topic)
+    cluster.client().produce("orders", "first")
+    return ",".join(url.removeprefix("http://") for url in cluster.urls)
+
+
+def fail_over(cluster: CuteCluster) -> None:
+    cluster.restart(cluster.kill_leader())
+    cluster.client().produce("orders", "second")
+
+
+def first_of(poll: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + DEADLINE_S
+    while not (found := poll()):
+        assert time.monotonic() < deadline
+    return found
+
+
+def copies(cluster: CuteCluster) -> list[bytes | None]:
+    return [each.value for each in cluster.client().read("copies", consistency="linearizable")]
+
+
+def test_confluent_kafka(cute_cluster: CuteCluster) -> None:
+    at, assigned = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}, []
+    consumer = confluent_kafka.Consumer(
+        at | {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
+    )
+    consumer.subscribe(["orders"], on_assign=lambda _, places: assigned.append(places))
+    producer = confluent_kafka.Producer(at | {"transactional.id": "till"})
+    producer.init_transactions()
+    producer.begin_transaction()
+    for is_first in (True, False):
+        producer.produce("copies", first_of(lambda: consumer.poll(0.05)).value())
+        offsets = consumer.position(consumer.assignment())
+        producer.send_offsets_to_transaction(offsets, consumer.consumer_group_metadata())
+        producer.flush()
+        if is_first:
+            fail_over(cute_cluster)
+    assert copies(cute_cluster) == []
+    producer.commit_transaction()
+    assert [each.offset for each in consumer.committed(consumer.assignment())] == [2]
+    consumer.close()
+    assert (copies(cute_cluster), len(assigned)) == ([b"first", b"second"], 1)
+
+
+async def test_aiokafka(cute_cluster: CuteCluster) -> None:
+    at = {"bootstrap_servers": await asyncio.to_thread(nodes_of, cute_cluster)}
+    options = {"auto_offset_reset": "earliest", "enable_auto_commit": False}
+    consumer = aiokafka.AIOKafkaConsumer(
+        "orders", **at, **options, group_id="g", session_timeout_ms=30_000
+    )
+    producer = aiokafka.AIOKafkaProducer(**at, transactional_id="till")
+    place = aiokafka.TopicPartition("orders", 0)
+    async with asyncio.timeout(DEADLINE_S), consumer, producer:
+        async with producer.transaction():
+            await producer.send_and_wait("copies", (await consumer.getone()).value)
+            await producer.send_offsets_to_transaction({place: 1}, "g")
+            generation = consumer._coordinator.generation
+            await asyncio.to_thread(fail_over, cute_cluster)
+            await producer.send("copies", (await consumer.getone()).value)
+        assert await consumer.committed(place) == 1
+        await consumer.commit()
+        assert consumer._coordinator.generation == generation
+    assert await asyncio.to_thread(copies, cute_cluster) == [b"first", b"second"]

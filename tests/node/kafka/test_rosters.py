@@ -1,0 +1,236 @@
+"""Groups outlive their leader: nobody joins again, and who is out stays out. Static members."""
+
+from __future__ import annotations
+
+import asyncio
+import struct
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import pytest
+from confluent_kafka import Consumer
+
+from cute_logger.node.kafka.handlers import membership
+from support.kafka import KafkaEnd, kafka, of, one, raise_level
+
+ILLEGAL_GENERATION, UNKNOWN_MEMBER, REBALANCE_IN_PROGRESS = 22, 25, 27
+NON_EMPTY_GROUP, FENCED_INSTANCE, SUBSCRIBED = 68, 82, 86
+
+
+def subscription(*topics: str, owned: bytes = b"") -> bytes:
+    named = b"".join(struct.pack(">h", len(each)) + each.encode() for each in topics)
+    return struct.pack(">hi", 1, len(topics)) + named + owned
+
+
+class Reader:
+    """A member of the group `billing`, on a connection of its own."""
+
+    def __init__(self, end: KafkaEnd, instance: str | None = None, **changes: Any) -> None:
+        self.end = end
+        self.who = {"group": "billing", "member": "", "instance": instance, "generation": -1}
+        self._joining = {"session_ms": 60_000, "rebalance_ms": 60_000, "protocol_type": "consumer"}
+        self._joining |= changes
+
+    async def join(self, metadata: bytes = subscription("orders"), version: int = 9) -> Any:
+        protocols = [{"name": "range", "metadata": [metadata]}]
+        told = await self.end.ask(
+            "JoinGroup", version, **self.who, **self._joining, protocols=protocols
+        )
+        self.who |= {name: told[name] for name in ("member", "generation")}
+        return told if told["error"] != 79 else await self.join(metadata, version)
+
+    async def sync(self, *readers: Reader) -> bytes:
+        """Return the assignment; the group's leader gives each of `readers` its first id."""
+        ids = [each.who["member"] for each in readers]
+        assignments = [{"member": each, "assignment": [each.encode()]} for each in ids]
+        told = await self.end.ask("SyncGroup", **self.who, assignments=assignments)
+        assert told["error"] == 0
+        return bytes(told["assignment"])
+
+    async def heartbeat(self) -> int:
+        return (await self.end.ask("Heartbeat", **self.who))["error"]
+
+    async def until_called(self) -> None:
+        async with asyncio.timeout(60):
+            while await self.heartbeat() != REBALANCE_IN_PROGRESS:
+                await asyncio.sleep(0.01)
+
+    async def commit(self, offset: int = 5, **changes: Any) -> int:
+        place = of("orders", offset=offset, leader_epoch=-1, metadata="")
+        told = await self.end.ask("OffsetCommit", **self.who | changes, topics=place)
+        return one(told["topics"])["error"]
+
+    async def leave(self) -> None:
+        await self.end.ask("LeaveGroup", group="billing", members=[self.who])
+
+
+@pytest.fixture
+async def connect() -> AsyncIterator[Any]:
+    async with AsyncExitStack() as stack:
+
+        async def reader(node: Any, *arguments: Any, **changes: Any) -> Reader:
+            end = await stack.enter_async_context(kafka(node.config.http))
+            return Reader(end, *arguments, **changes)
+
+        yield reader
+
+
+async def gather(first: Reader, *others: Reader) -> None:
+    """Bring the readers into the group, with `first` as its leader."""
+    await first.join()
+    await first.sync(first)
+    for count, other in enumerate(others):
+        joining = asyncio.create_task(other.join())
+        await first.until_called()
+        await asyncio.gather(joining, *(each.join() for each in (first, *others[:count])))
+        await first.sync(first, *others[: count + 1])
+
+
+async def test_members_go_on_at_the_next_leader(node: Any, connect: Any) -> None:
+    await node.create("orders")
+    first, second = await connect(node), await connect(node)
+    await gather(first, second)
+    await node.restart()
+    await node.refused("DELETE", "/v1/groups/billing", "lease_lost")
+    for reader in (first, second):
+        assert (await reader.heartbeat(), await reader.commit()) == (0, 0)
+        assert await reader.sync() == reader.who["member"].encode()
+    assert await first.commit(generation=1) == ILLEGAL_GENERATION
+    assert await first.commit(member="", generation=-1) == UNKNOWN_MEMBER
+
+
+async def test_who_was_thrown_out_commits_nothing_at_the_next_leader(
+    node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
+    await node.create("orders")
+    slow, other = await connect(node, session_ms=200), await connect(node)
+    await slow.join()
+    await other.join()
+    await other.sync(other)
+    assert await other.commit(100) == 0
+    await node.restart()
+    assert (await slow.commit(6), await slow.heartbeat()) == (UNKNOWN_MEMBER, UNKNOWN_MEMBER)
+    assert node.replica.groups.position("billing", "orders").offset == 100
+
+
+async def test_a_rebalance_that_was_due_begins_again_without_who_left(
+    node: Any, connect: Any
+) -> None:
+    await node.create("orders")
+    first, second = await connect(node), await connect(node)
+    await gather(first, second)
+    await second.leave()
+    await node.restart()
+    assert (await first.heartbeat(), await first.commit()) == (REBALANCE_IN_PROGRESS, 0)
+    told = await first.join()
+    assert (told["generation"], len(told["members"])) == (3, 1)
+
+
+async def test_sessions_run_at_a_leader_that_nobody_asks(
+    node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
+    await node.create("orders")
+    await gather(await connect(node, session_ms=700))
+    await node.restart()
+    await node.until(lambda: not node.replica.rosters.all()["billing"].members)
+    assert node.server.broker.coordinator.room.taken == 0
+
+
+async def test_a_generation_that_never_got_its_assignment_may_commit(
+    node: Any, connect: Any
+) -> None:
+    """Clients commit before they join again, and give up their partitions if that is refused."""
+    await node.create("orders")
+    first, second = await connect(node), await connect(node)
+    await gather(first)
+    await first.join()
+    assert await first.commit() == REBALANCE_IN_PROGRESS
+    joining = asyncio.create_task(second.join())
+    await first.until_called()
+    assert await first.commit() == 0
+    await asyncio.gather(first.join(), joining)
+
+
+async def test_groups_are_written_as_they_are_when_the_level_rises(
+    old_node: Any, connect: Any
+) -> None:
+    await old_node.create("orders")
+    reader = await connect(old_node)
+    await gather(reader)
+    assert (await reader.commit(), old_node.replica.rosters.all()) == (0, {})
+    await raise_level(old_node)
+    await old_node.until(lambda: "billing" in old_node.replica.rosters.all())
+    await old_node.restart()
+    assert (await reader.heartbeat(), await reader.commit()) == (0, 0)
+
+
+@pytest.mark.parametrize("version", [5, 9])
+async def test_a_static_leader_that_restarts_stops_nobody(
+    node: Any, connect: Any, version: int
+) -> None:
+    """From version 9 on it hears that it leads, so that it goes on watching for new partitions."""
+    await node.create("orders")
+    former, other, again = [await connect(node, instance) for instance in "aba"]
+    await gather(former, other)
+    told = await again.join(subscription("orders", owned=b"another generation"), version)
+    if version >= 9:
+        assert (told["leader"], told["skips_assignment"]) == (told["member"], 1)
+        assert len(told["members"]) == 2
+    else:
+        assert (told["leader"], told["members"]) == (former.who["member"], [])
+    await node.restart()
+    assert await again.sync() == former.who["member"].encode()
+    assert (await other.heartbeat(), await again.commit()) == (0, 0)
+    assert await former.commit() == FENCED_INSTANCE
+
+
+async def test_a_static_member_with_other_topics_is_assigned_anew(node: Any, connect: Any) -> None:
+    """Its new id counts at the next leader, too: being fenced would end its program."""
+    await node.create("orders")
+    former, again = await connect(node, "a"), await connect(node, "a")
+    await gather(former)
+    assert (await again.join(subscription("clicks")))["generation"] == 2
+    await node.restart()
+    assert (await again.join(subscription("clicks")))["error"] == 0
+    assert await former.heartbeat() == FENCED_INSTANCE
+
+
+@pytest.mark.parametrize(
+    ("protocol_type", "metadata", "errors"),
+    [
+        ("consumer", subscription("orders"), [0, SUBSCRIBED, 0]),
+        ("consumer", b"unreadable", [0, SUBSCRIBED, SUBSCRIBED]),
+        ("connect", b"", [NON_EMPTY_GROUP]),
+    ],
+)
+async def test_a_living_group_keeps_its_offsets_in_the_topics_that_it_reads(
+    node: Any, connect: Any, protocol_type: str, metadata: bytes, errors: list[int]
+) -> None:
+    reader = await connect(node, protocol_type=protocol_type)
+    for stream in ("orders", "clicks"):
+        await node.create(stream)
+        place = of(stream, offset=0, leader_epoch=-1, metadata="")
+        await reader.end.ask("OffsetCommit", **reader.who, topics=place)
+    await reader.join(metadata)
+    told = await reader.end.ask("OffsetDelete", group="billing", topics=of("orders") + of("clicks"))
+    assert [told["error"], *(one([each])["error"] for each in told["topics"])] == errors
+    kept = [each.stream for each in node.replica.groups.info("billing").streams]
+    assert kept == (["orders"] if errors[-1] == 0 else ["clicks", "orders"])
+
+
+async def test_a_consumer_of_the_new_protocol_hears_that_it_is_not_spoken(node: Any) -> None:
+    def run() -> Any:
+        at = ":".join(map(str, node.config.http))
+        settings = {"bootstrap.servers": at, "group.id": "billing", "group.protocol": "consumer"}
+        consumer = Consumer(settings)
+        consumer.subscribe(["orders"])
+        try:
+            return consumer.poll(30).error()
+        finally:
+            consumer.close()
+
+    await node.create("orders")
+    assert "not supported" in (await asyncio.to_thread(run)).str()

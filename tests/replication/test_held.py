@@ -1,0 +1,196 @@
+"""Kafka's transactions in the replicated state: parts are held, and written by the commit."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cute_logger.replication.calls.limits import uses
+from cute_logger.replication.errors import (
+    LimitReached,
+    OutOfOrderSequence,
+    ProducerExpired,
+    ProducerFenced,
+    StaleMember,
+    Throttled,
+    TransactionEnded,
+    UnknownStream,
+)
+from cute_logger.replication.rosters import Committer, MemberRow, Roster
+from cute_logger.replication.state.commands import (
+    CommitOffset,
+    DeleteStream,
+    EndTransaction,
+    HoldBatch,
+    HoldOffsets,
+    PutGroup,
+    RefuseParts,
+    RegisterProducer,
+)
+from cute_logger.replication.state.kafka.held import REFUSED_MAX
+from support.applied import lower
+from support.group_feed import GroupFeed, saved
+
+TIMEOUT_MS = 5_000
+LARGE = [bytes(50)] * 40
+
+
+class Till:
+    """A producer that talks to a state machine with the streams `s` and `t`."""
+
+    def __init__(self, feed: GroupFeed, name: str = "till") -> None:
+        self.feed = feed
+        self.holder = feed(RegisterProducer(name, 0, transaction_ms=TIMEOUT_MS))
+
+    def send(self, sequence: int, *values: bytes, stream: str = "s") -> Any:
+        batch = self.feed.batch(*values or [b"v"], stream=stream)
+        return self.feed(HoldBatch(self.holder, sequence, batch, 0))
+
+    def offset(self, offset: int, committer: Committer | None = None) -> Any:
+        commit = CommitOffset("g", "t", offset, None, 0, may_be_ahead=True, committer=committer)
+        return self.feed(HoldOffsets(self.holder, [commit], 0))
+
+    def refuse(self, *parts: Any, is_final: bool = False) -> None:
+        self.feed(RefuseParts(self.holder, list(parts), (44, "why"), is_final, 0))
+
+    def end(self, *, commits: bool = True, is_begun: bool = False) -> Any:
+        return self.feed(EndTransaction(self.holder, commits, is_begun, self.feed.now))
+
+    @property
+    def written(self) -> int:
+        return self.feed.machine.streams["s"].next_offset
+
+
+@pytest.fixture
+def till() -> Till:
+    return Till(GroupFeed())
+
+
+def test_the_commit_writes_each_part_once_and_nothing_before(till: Till) -> None:
+    before = till.written
+    assert [till.send(0, b"a", b"b"), till.send(0, b"a", b"b"), till.send(2)] == [None] * 3
+    assert isinstance(till.send(4), OutOfOrderSequence)
+    assert (till.offset(1), till.offset(2)) == (None, None)
+    machine = till.feed.machine
+    assert (till.written, machine.held.offsets()) == (before, {("g", "t")})
+    till.feed.now += 100
+    assert [each.timestamp for each in till.end().appends] == [till.feed.now] * 2
+    assert (till.written, machine.groups.find("g", "t").offset) == (before + 3, 2)
+    assert till.end() is None, "its answer was lost"
+    assert till.send(2) is None, "a late copy"
+    assert isinstance(till.end(commits=False), TransactionEnded)
+    assert (till.written, machine.held.size, machine.held.by_producer) == (before + 3, 0, {})
+
+
+def test_after_an_abort_sequences_may_skip_once_and_never_go_back(till: Till) -> None:
+    till.send(0)
+    assert [till.end(commits=False), till.end(commits=False)] == [None, None]
+    assert isinstance(till.end(), TransactionEnded)
+    assert isinstance(till.send(0), OutOfOrderSequence)
+    assert (till.send(5), till.send(3, stream="t")) == (None, None)
+    assert isinstance(till.send(9), OutOfOrderSequence)
+    assert len(till.end().appends) == 2
+
+
+@pytest.mark.parametrize("commits", [True, False])
+def test_a_transaction_may_have_no_parts(till: Till, commits: bool) -> None:
+    for before in (True, False):
+        till.end(commits=before, is_begun=True)
+        assert not isinstance(till.end(commits=commits, is_begun=True), Exception)
+        assert till.end(commits=commits) is None
+
+
+def test_the_next_holder_of_the_name_ends_the_transaction(till: Till) -> None:
+    till.send(0)
+    successor = Till(till.feed)
+    assert till.feed.machine.held.size == 0
+    for refused in (till.send(1), till.offset(1), till.end(), till.end(commits=False)):
+        assert isinstance(refused, ProducerFenced)
+    successor.send(0)
+    assert len(successor.end().appends) == 1
+
+
+def test_one_that_timed_out_is_lost_until_it_is_aborted(till: Till) -> None:
+    till.offset(1)
+    till.feed.now += TIMEOUT_MS - 1
+    assert till.send(0) is None
+    till.feed.now += 1
+    assert isinstance(till.send(1), ProducerExpired)
+    assert till.feed.machine.held.offsets() == set()
+    assert isinstance(till.end(is_begun=True), TransactionEnded)
+    assert (till.end(commits=False), till.send(2), len(till.end().appends)) == (None, None, 1)
+
+
+def test_one_whose_stream_is_gone_is_lost(till: Till) -> None:
+    before = till.written
+    till.send(0)
+    till.send(0, stream="t")
+    till.feed(DeleteStream("t", 0))
+    assert isinstance(till.end(), UnknownStream)
+    assert isinstance(till.end(is_begun=True), TransactionEnded)
+    assert till.written == before
+
+
+def test_a_refused_part_has_to_come_again(till: Till) -> None:
+    till.refuse(("s", 0), ("g", "t"))
+    till.send(0)
+    copy = till.feed.copy()
+    assert isinstance(copy(EndTransaction(till.holder, True, False, 0)), TransactionEnded)
+    till.offset(1)
+    assert len(till.end().appends) == 1
+
+
+@pytest.mark.parametrize("count", [1, REFUSED_MAX + 1])
+def test_one_that_cannot_be_saved_keeps_only_the_reason(till: Till, count: int) -> None:
+    assert till.send(0, *LARGE) is None
+    till.refuse(*(("s", number) for number in range(1, count + 1)), is_final=count == 1)
+    assert till.feed.machine.held.size < 1_000
+    assert (till.send(1).facts["error"], till.offset(1).detail) == (44, "why")
+    assert isinstance(till.end(), TransactionEnded)
+
+
+def test_a_member_is_judged_when_its_offsets_are_held(till: Till) -> None:
+    members = {"a": MemberRow("a", None, "", "", 1, 1, {})}
+    till.feed(PutGroup("g", Roster(1, members=members), None, 0))
+    assert till.offset(1, Committer("a", None, 1)) is None
+    till.feed(PutGroup("g", Roster(2), None, 0))
+    assert isinstance(till.offset(2, Committer("a", None, 1)), StaleMember)
+    assert [each.offset for each in till.end().commits] == [1]
+
+
+def test_each_has_a_limit_and_all_share_one(till: Till, monkeypatch: pytest.MonkeyPatch) -> None:
+    lower(monkeypatch, "kafka_transaction", 3_000)
+    lower(monkeypatch, "kafka_transactions", 4_000)
+    other = Till(till.feed, "other")
+    assert till.send(0, *LARGE) is None
+    assert isinstance(till.send(len(LARGE), *LARGE), LimitReached)
+    assert isinstance(other.send(0, *LARGE), Throttled)
+    used = {each.name: each for each in uses(till.feed.machine)}
+    assert used["kafka_transaction"].owner == {"producer": str(till.holder[0])}
+    assert 2_000 < used["kafka_transactions"].used < 3_000
+    till.end()
+    assert other.send(0, *LARGE) is None
+
+
+def test_a_checkpoint_has_the_parts_their_sequences_and_the_timeout(till: Till) -> None:
+    till.send(0)
+    till.offset(1)
+    late, restored = till.feed.copy(), till.feed.copy()
+    assert saved(restored.machine) == saved(till.feed.machine)
+    till.feed = restored
+    assert (till.send(0), till.send(1)) == (None, None)
+    receipt = till.end()
+    assert (len(receipt.appends), len(receipt.commits)) == (2, 1)
+    till.feed = late
+    late.now += TIMEOUT_MS
+    assert isinstance(till.end(), TransactionEnded)
+
+
+def test_a_snapshot_does_not_change_with_later_parts(till: Till) -> None:
+    till.send(0)
+    (dumped,) = till.feed.machine.held.dump()
+    till.send(1)
+    till.offset(1)
+    till.refuse(("s", 2))
+    assert (len(dumped.appends), dumped.commits, dumped.refused) == (1, [], [])

@@ -1,0 +1,101 @@
+"""The rosters of Kafka's groups in the replicated state, and the commits that apply judges."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cute_logger.replication.calls.limits import uses
+from cute_logger.replication.errors import LeaseLost, LimitReached, StaleMember, UnknownGroup
+from cute_logger.replication.rosters import MEMBER_BYTES, Committer, MemberRow, Roster
+from cute_logger.replication.state.commands import CommitOffset, CreateStream, DeleteGroup, PutGroup
+from cute_logger.replication.state.sections import Snapshot, restore
+from cute_logger.storage.log.state import LogState
+from support.applied import Applied, lower
+
+
+@pytest.fixture
+def applied() -> Applied:
+    applied = Applied()
+    applied(CreateStream("s", {}, 0))
+    return applied
+
+
+def put(generation: int, *members: str, name: str = "g", removed: Any = None) -> PutGroup:
+    """Return a group's command; a member is static if its id is `instance-number`."""
+    rows = {
+        each: MemberRow(each, each[0] if "-" in each else None, "", "", 1, 1, {"": b""})
+        for each in members
+    }
+    return PutGroup(name, Roster(generation, "consumer", members=rows), removed, 0)
+
+
+def commit(member: str, generation: int, instance: str | None = None) -> CommitOffset:
+    committer = Committer(member, instance, generation)
+    return CommitOffset("g", "s", 7, None, 0, may_be_ahead=True, committer=committer)
+
+
+def reasons(results: list[Any]) -> list[str | None]:
+    return [each.facts["reason"] if isinstance(each, StaleMember) else None for each in results]
+
+
+def test_a_commit_is_judged_by_the_roster_before_it_in_the_log(applied: Applied) -> None:
+    applied(put(1, "a", "b", "c-1"))
+    results = applied(commit("a", 1), put(2, "b", "c-2"), commit("a", 1), commit("b", 1))
+    assert reasons(results) == [None, None, "unknown", "generation"]
+    results = applied(commit("c-1", 2, "c"), commit("c-2", 2, "c"), commit("b", 2))
+    assert reasons(results) == ["replaced", None, None]
+
+
+def test_an_outsider_commits_only_while_the_group_is_empty(applied: Applied) -> None:
+    outsider = commit("", -1)
+    results = applied(commit("a", 1), outsider, put(1, "a"), outsider, put(2), outsider)
+    assert reasons(results) == ["unknown", None, None, "unknown", None, None]
+
+
+def test_a_change_names_only_the_members_that_it_concerns(applied: Applied) -> None:
+    applied(put(1, "a", "b", "c"), put(2, "d", removed=["b", "never there"]))
+    rosters = applied.machine.rosters
+    assert (list(rosters.by_group["g"].members), rosters.size) == ([*"acd"], 3 * MEMBER_BYTES)
+
+
+def test_a_group_is_deleted_once_it_has_no_members(applied: Applied) -> None:
+    applied(put(1, "a"))
+    assert isinstance(applied(DeleteGroup("g", 0)), LeaseLost)
+    assert applied(put(2), DeleteGroup("g", 0)) == [None, None]
+    assert isinstance(applied(DeleteGroup("g", 0)), UnknownGroup)
+
+
+def test_empty_groups_make_room_for_living_ones(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lower(monkeypatch, "kafka_groups", 2)
+    applied(put(1, "a", name="x"), put(1, "a", name="y"))
+    refused = applied(put(1, "a"))
+    assert (type(refused), refused.facts["limit"]) == (LimitReached, "kafka_groups")
+    assert applied(put(2, name="y"), put(1, "a")) == [None, None]
+    assert list(applied.machine.rosters.by_group) == ["x", "g"]
+
+
+def test_members_share_a_limit(applied: Applied, monkeypatch: pytest.MonkeyPatch) -> None:
+    lower(monkeypatch, "kafka_members", 2 * MEMBER_BYTES)
+    applied(put(1, "a", "b"))
+    assert applied(put(1, "a", name="x")).facts["limit"] == "kafka_members"
+    assert applied(put(2, "a", "c")) is None
+    used = {each.name: each.used for each in uses(applied.machine)}
+    assert (used["kafka_groups"], used["kafka_members"]) == (1, 2 * MEMBER_BYTES)
+
+
+def test_a_checkpoint_has_the_rosters_and_the_order_in_which_they_go(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    many = [f"m{number}" for number in range(400)]
+    applied(put(1, name="x"), put(1, *many), put(1, name="y"), put(2, name="x"))
+    restored = Applied()
+    restore(Snapshot(applied.machine).sections({1: LogState()}), restored.machine)
+    lower(monkeypatch, "kafka_groups", 3)
+    for each in (applied, restored):
+        each(put(1, "a", name="z"))
+        assert list(each.machine.rosters.by_group) == ["g", "x", "z"]
+    assert vars(restored.machine.rosters) == vars(applied.machine.rosters)
