@@ -1,8 +1,11 @@
 """Transactions whose parts are in the replicated state, so that they outlive the leader.
 
-Each part is an entry, and so is the end. The begin needs none: the leader notes it in memory, to
-end a transaction without parts, and to refuse a part that comes behind the end. A refusal is an
-entry before the client hears of it, so that no later leader commits without the refused part.
+Each part is an entry, and so is the end. The begin is one only behind a commit, for whose repeat
+the next leader would else take this transaction's end. The leader also notes it in memory, to end a
+transaction without parts, and to refuse a part that comes behind the end.
+
+A refusal is an entry before the client hears of it, so that no later leader commits without the
+refused part. If the log does not take that entry, the leader writes it ahead of the commit.
 """
 
 from __future__ import annotations
@@ -15,15 +18,15 @@ from ...replication.calls.held import HeldTransactions
 from ...replication.errors import ProducerExpired, ProducerFenced, Refused, TransactionEnded
 from ...replication.rosters import Committer
 from ...replication.state.commands import Part
+from ...replication.state.kafka.held import REFUSED_MAX
+from ...replication.state.producers import TransactionState
 from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context
-from .protocol.errors import NOT_COORDINATOR, NOT_LEADER, REQUEST_TIMED_OUT, Refusal
+from .protocol.errors import REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
 _BEGUN: Final = object()
 _ENDED: Final = object()
-_PASSING: Final = (NOT_LEADER, NOT_COORDINATOR, REQUEST_TIMED_OUT)
-"""Errors that the log cannot note. Clients send the part again, or fail the commit themselves."""
 
 
 class ReplicatedTransactions:
@@ -35,6 +38,8 @@ class ReplicatedTransactions:
         """Each producer's last step at this leader: `_BEGUN`, `_ENDED`, or the connection on which
         it was told that its transaction is lost.
         """
+        self._unlogged: dict[Holder, set[Part]] = {}
+        """Refused parts that the log may not know of, and that were not sent again."""
         self._term = 0
 
     @property
@@ -44,7 +49,7 @@ class ReplicatedTransactions:
     def _last_step(self, holder: Holder) -> object | None:
         term = self._context.live_replica().status.term
         if term != self._term:
-            self._heard, self._term = {}, term
+            self._heard, self._unlogged, self._term = {}, {}, term
         return self._heard.get(holder)
 
     def _note(self, holder: Holder, step: object) -> None:
@@ -55,16 +60,20 @@ class ReplicatedTransactions:
     async def open(
         self, holder: Holder, timeout_s: float, connection: object | None = None
     ) -> None:
-        self._context.live_replica().producers.state(holder)  # raises if it is fenced
+        state = self._context.live_replica().producers.state(holder)  # raises if it is fenced
         if connection is not None and self._last_step(holder) is connection:
             await self.abort(holder, timeout_s)
+        elif state is TransactionState.COMMITTED:
+            await self._held.begin(holder, timeout_s=timeout_s)
         if self._held.is_lost(holder):
-            self._note(holder, connection or _ENDED)
+            # Behind an abort that nobody asked for, the rest of it would be committed alone.
+            may_skip_abort = connection is not None and not self._held.had_parts(holder)
+            self._note(holder, connection if may_skip_abort else _ENDED)
             raise TransactionEnded("its transaction is lost: begin it again")
         self._note(holder, _BEGUN)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
-        with self._part_of(holder):
+        with self._parts_of(holder, [(append.stream, sequence)]):
             await self._held.hold(holder, sequence, append, timeout_s=timeout_s)
 
     async def hold_offsets(
@@ -74,11 +83,11 @@ class ReplicatedTransactions:
         committer: Committer | None,
         timeout_s: float,
     ) -> None:
-        with self._part_of(holder):
+        with self._parts_of(holder, [(each.group, each.stream) for each in commits]):
             await self._held.hold_offsets(holder, commits, committer, timeout_s=timeout_s)
 
     @contextmanager
-    def _part_of(self, holder: Holder) -> Iterator[None]:
+    def _parts_of(self, holder: Holder, parts: list[Part]) -> Iterator[None]:
         """Refuse a part that comes late; in a failed transaction, with the error that failed it."""
         if self._last_step(holder) is _ENDED:
             self._context.live_replica().producers.state(holder)
@@ -87,6 +96,24 @@ class ReplicatedTransactions:
             yield
         except TransactionEnded as failed:
             raise Refusal(cast("int", failed.facts["error"]), failed.detail) from None
+        self._forget_unlogged(holder, parts)
+
+    def _keep_unlogged(self, holder: Holder, parts: list[Part]) -> None:
+        if holder not in self._unlogged and len(self._unlogged) >= PRODUCERS_MAX:
+            knows = self._held.knows
+            self._unlogged = {each: kept for each, kept in self._unlogged.items() if knows(each)}
+        unlogged = self._unlogged.setdefault(holder, set())
+        for part in parts:
+            if len(unlogged) <= REFUSED_MAX:
+                unlogged.add(part)
+
+    def _forget_unlogged(self, holder: Holder, parts: list[Part]) -> None:
+        unlogged = self._unlogged.get(holder)
+        # Beyond the limit some were not kept, so the transaction has to fail.
+        if unlogged is not None and len(unlogged) <= REFUSED_MAX:
+            unlogged.difference_update(parts)
+            if not unlogged:
+                del self._unlogged[holder]
 
     async def refuse(
         self,
@@ -97,15 +124,22 @@ class ReplicatedTransactions:
         *,
         is_final: bool = False,
     ) -> None:
-        if refusal.number not in _PASSING and self._last_step(holder) is not _ENDED:
-            error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
-            await self._held.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
+        if self._last_step(holder) is _ENDED:
+            return
+        if self._context.live_replica().status.is_leader:  # others never hear of the retry
+            self._keep_unlogged(holder, parts)
+        error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
+        await self._held.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
+        self._forget_unlogged(holder, parts)
 
     def give_up(self, holder: Holder, connection: object) -> None:
         self._note(holder, connection)
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) is _BEGUN
+        if holder in self._unlogged:
+            error = REQUEST_TIMED_OUT, "a part of it was refused, and did not come again"
+            await self._held.refuse(holder, [], error, is_final=True, timeout_s=timeout_s)
         # At once: an abort behind a commit whose answer was lost must not pass for an empty one's.
         self._note(holder, _ENDED)
         try:
@@ -119,3 +153,4 @@ class ReplicatedTransactions:
         is_begun = self._last_step(holder) not in (None, _ENDED)
         await self._held.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
         self._note(holder, _ENDED)
+        self._unlogged.pop(holder, None)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from ..engine.engine import Engine
+from ..errors import Refused
 from ..rosters import Committer
 from ..state.commands import EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
 from ..state.machine import StateMachine
@@ -39,9 +40,21 @@ class HeldTransactions:
         """Return whether the producer has to abort, because its transaction's parts are gone."""
         return self._machine.held.is_lost(producer)
 
+    def knows(self, producer: tuple[int, int]) -> bool:
+        """Return whether the producer is neither forgotten nor fenced."""
+        return not isinstance(self._machine.producers.transaction(producer), Refused)
+
+    def had_parts(self, producer: tuple[int, int]) -> bool:
+        """Return whether a known producer sent a part since it last asked for an end."""
+        return self._machine.producers[producer[0]].has_parts
+
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
         return self._machine.held.offsets()
+
+    async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
+        """Open a transaction without parts, unless one is open."""
+        await self.hold_offsets(producer, [], None, timeout_s=timeout_s)
 
     async def hold(
         self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float

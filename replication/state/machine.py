@@ -204,6 +204,11 @@ class StateMachine(StreamWork):
             self.producers.mark(command.producer, TransactionState.COMMITTED, self.log_time)
         return transaction_receipt(command, done, self.cluster_id, duplicate=False)
 
+    def _delete(self, command: DeleteStream, index: int, term: int) -> Refused | None:
+        refusal = self._delete_stream(command, index, term)
+        self.held.lose_without_stream()
+        return refusal
+
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
         """Replace the run's segments; False if they changed since the leader looked at them."""
         stream = self.streams.get(command.name)
@@ -295,7 +300,7 @@ class StateMachine(StreamWork):
     _HANDLERS: dict[type[Command], Callable[..., Any]] = {  # noqa: RUF012
         AppendBatch: _append,
         CreateStream: StreamWork._create_stream,
-        DeleteStream: StreamWork._delete_stream,
+        DeleteStream: _delete,
         RegisterProducer: _register,
         InitCluster: _init_cluster,
         RaiseLevel: _raise_level,

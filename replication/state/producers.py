@@ -74,6 +74,7 @@ class Producer:
     __slots__ = (
         "epoch",
         "gaps_before",
+        "has_parts",
         "is_renewed",
         "last_seen",
         "name",
@@ -90,6 +91,8 @@ class Producer:
         self.transaction = TransactionState.NONE
         self.timeout_ms = 0
         """Timeout of its transactions; 0 if it named none, or did so below feature level 6."""
+        self.has_parts = False
+        """True from a transaction's first part until the producer ends it, even if it is lost."""
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the one before."""
         self.gaps_before = 0
@@ -162,7 +165,7 @@ class ProducerTable:
             if producer.epoch < epoch_max and not (is_foreign and held is None):
                 producer.epoch += 1
                 producer.is_renewed = held is not None
-                producer.transaction = TransactionState.NONE
+                producer.transaction, producer.has_parts = TransactionState.NONE, False
                 self.pair_count -= len(producer.streams)
                 producer.streams.clear()
                 self._touch(known, producer, log_time)
@@ -351,6 +354,7 @@ class ProducerTable:
                     producer.is_renewed,
                     producer.gaps_before,
                     producer.timeout_ms,
+                    producer.has_parts,
                 ),
                 producer.streams.copy(),
             )
@@ -363,7 +367,7 @@ class ProducerTable:
             producer = Producer(row.epoch, row.name, row.last_seen)
             producer.transaction, producer.is_renewed = row.transaction, row.is_renewed
             producer.gaps_before, producer.timeout_ms = row.gaps_before, row.timeout_ms
-            producer.streams = dict(row.streams)
+            producer.has_parts, producer.streams = row.has_parts, dict(row.streams)
             self.pair_count += len(producer.streams)
             self._producers[row.id] = producer
             if row.name is not None:
@@ -382,6 +386,7 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     is_renewed: bool = False
     gaps_before: int = 0
     timeout_ms: int = 0
+    has_parts: bool = False
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]

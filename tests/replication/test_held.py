@@ -15,11 +15,11 @@ from cute_logger.replication.errors import (
     StaleMember,
     Throttled,
     TransactionEnded,
-    UnknownStream,
 )
 from cute_logger.replication.rosters import Committer, MemberRow, Roster
 from cute_logger.replication.state.commands import (
     CommitOffset,
+    CreateStream,
     DeleteStream,
     EndTransaction,
     HoldBatch,
@@ -127,13 +127,17 @@ def test_one_whose_stream_is_gone_is_lost(till: Till) -> None:
     till.send(0)
     till.send(0, stream="t")
     till.feed(DeleteStream("t", 0))
-    assert isinstance(till.end(), UnknownStream)
+    till.feed(CreateStream("t", {}, 0))
+    assert isinstance(till.send(0, stream="t"), ProducerExpired), "it would be held twice"
     assert isinstance(till.end(is_begun=True), TransactionEnded)
     assert till.written == before
 
 
 def test_a_refused_part_has_to_come_again(till: Till) -> None:
     till.refuse(("s", 0), ("g", "t"))
+    size = till.feed.machine.held.size
+    till.refuse(("s", 0))
+    assert till.feed.machine.held.size == size, "a throttled client asks many times"
     till.send(0)
     copy = till.feed.copy()
     assert isinstance(copy(EndTransaction(till.holder, True, False, 0)), TransactionEnded)

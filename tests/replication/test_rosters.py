@@ -99,3 +99,15 @@ def test_a_checkpoint_has_the_rosters_and_the_order_in_which_they_go(
         each(put(1, "a", name="z"))
         assert list(each.machine.rosters.by_group) == ["g", "x", "z"]
     assert vars(restored.machine.rosters) == vars(applied.machine.rosters)
+
+
+def test_a_change_sizes_only_the_members_that_it_names(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    applied(put(1, *map(str, range(100))))
+    sized: list[str] = []
+    monkeypatch.setattr(MemberRow, "size", property(lambda row: sized.append(row.id) or 7))
+    before = applied.machine.rosters.size
+    applied(put(1, "2", "new", removed=["1", "1", "3", "nobody"]))
+    assert sorted(sized) == ["1", "2", "2", "3", "new"]
+    assert applied.machine.rosters.size == before - 7

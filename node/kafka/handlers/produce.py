@@ -83,6 +83,7 @@ async def _append(
     name = call.fields["transactional_id"]
     if name is None or not call.caller.may("write", group=name):
         raise Refusal(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, f"no right to the transaction {name}")
+    replica.producers.check_name(batch.producer_id, name)
     replica.writes.check_append(append)
 
     async def hold() -> None:
@@ -107,6 +108,7 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
     part = partition_name(topic, partition["index"]), batch.base_sequence
     is_whole = batch.count == 1 and refusal.number == MESSAGE_TOO_LARGE
     try:
+        call.broker.context.live_replica().producers.check_name(batch.producer_id, name)
         transactions = call.broker.transactions_of(holder)
         await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
     except (Problem, ReplicationError) as unnoted:

@@ -1,10 +1,11 @@
 """The open transactions of Kafka's producers: their parts, held until the commit writes them.
 
-The first part opens a transaction. The commit is a `Transact` of all parts, so no reader sees a
-part of one, and an aborted one leaves nothing in a stream.
+The first part opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
+of all parts, so no reader sees a part of one, and an aborted one leaves nothing in a stream.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
-be committed, or a leader held it in memory below feature level 6. Its producer must abort it.
+be committed, named a stream that was deleted, or a leader held it in memory below feature level 6.
+Its producer must abort it.
 """
 
 from __future__ import annotations
@@ -159,7 +160,9 @@ class HeldTable:
         holder = command.producer
         if self._refusal_of_part(holder) is not None:
             return
-        size = sum(PART_BYTES + len(name) + len(str(place)) for name, place in command.parts)
+        known = self.by_producer.get(holder[0])
+        fresh = set(command.parts).difference(known.refused if known else ())  # retries are free
+        size = sum(PART_BYTES + len(name) + len(str(place)) for name, place in fresh)
         held = self._take(holder, size, now)
         if not (isinstance(held, Refused) or command.is_final):
             held.refused = list(dict.fromkeys((*held.refused, *command.parts)))
@@ -195,6 +198,7 @@ class HeldTable:
         if (refused := self.refusal_of_room(size)) is not None:
             return refused
         held = held or self._open(holder, now)
+        self._producers[holder[0]].has_parts |= size > 0
         held.size += size
         self.size += size
         return held
@@ -225,13 +229,15 @@ class HeldTable:
         elif command.commits and state is TransactionState.COMMITTED:
             return None  # only the answer was lost
         held = self.drop(holder[0])
+        self._producers[holder[0]].has_parts = False
         if not command.commits:
             # Some clients count the batches that were refused, or never sent.
             refused = self._producers.mark(holder, TransactionState.ABORTED, now)
             if refused is None:
                 self._producers[holder[0]].gaps_before = index
             return refused
-        if held is None:
+        # An empty one from an earlier leader may have parts that no leader could note as refused.
+        if held is None or not (held.size or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if held.failure is not None or held.refused:
             detail = "a part of it was refused, and did not come again"
@@ -246,6 +252,13 @@ class HeldTable:
         for held in [each for each in self.by_producer.values() if each.ends_at <= now]:
             self.drop(held.producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
+
+    def lose_without_stream(self) -> None:
+        """Lose the transactions that name a deleted stream, whose sequences went with it."""
+        for held in list(self.by_producer.values()):
+            named = {each.stream for each in held.appends} | {each.stream for each in held.commits}
+            if not all(name in self._streams for name in named):
+                self.drop(held.producer_id)
 
     def lose_all(self) -> None:
         """Lose every open transaction: it may have parts that this data lacks."""

@@ -63,18 +63,23 @@ class RosterTable:
         """Replace a group's roster. At the limit of groups, one without members makes room."""
         name, roster = command.name, command.roster
         known = self.by_group.get(name, Roster())
-        if command.removed is not None:
-            removed = set(command.removed)
-            kept = {key: row for key, row in known.members.items() if key not in removed}
-            roster = replace(roster, members={**kept, **roster.members})
-        growth = _size_of(roster) - _size_of(known)
+        growth = _size_of(roster)
+        if command.removed is None:
+            growth -= _size_of(known)
+        else:  # a group may have thousands of members: size only those that change
+            kept = dict(known.members)
+            gone = [kept.pop(key) for key in command.removed if key in kept]
+            gone += (kept[key] for key in roster.members if key in kept)
+            growth -= sum(row.size for row in gone)
+            kept.update(roster.members)
+            roster = replace(roster, members=kept)
         if growth > 0 and self.size + growth > LIMITS["kafka_members"].most:
             return refusal("kafka_members", NEWEST_LEVEL, {})
         if name not in self.by_group and len(self.by_group) >= LIMITS["kafka_groups"].most:
             if not self._empty:
                 return refusal("kafka_groups", NEWEST_LEVEL, {})
             self.forget(next(iter(self._empty)))
-        self.load([(name, roster)])
+        self._set(name, roster, growth)
         return None
 
     def forget(self, group: str) -> bool:
@@ -87,10 +92,16 @@ class RosterTable:
     def load(self, rows: list[tuple[str, Roster]]) -> None:
         for name, roster in rows:
             self.forget(name)
-            self.by_group[name] = roster
-            self.size += _size_of(roster)
-            if not roster.members:
-                self._empty[name] = None
+            self._set(name, roster, _size_of(roster))
+
+    def _set(self, name: str, roster: Roster, growth: int) -> None:
+        # It moves to the end of both, so that a checkpoint keeps the order of the empty ones.
+        self.by_group.pop(name, None)
+        self._empty.pop(name, None)
+        self.by_group[name] = roster
+        self.size += growth
+        if not roster.members:
+            self._empty[name] = None
 
 
 def roster_sections(rosters: Mapping[str, Roster]) -> Iterator[RosterRows]:

@@ -14,10 +14,12 @@ from confluent_kafka import KafkaException, Producer
 from kafka import KafkaProducer
 from kafka.errors import KafkaError
 
+from cute_logger.replication.errors import DiskFull, Throttled
+from cute_logger.replication.state.commands import HoldBatch, HoldOffsets, RefuseParts
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
 TILL = {"transactional_id": "till"}
-INVALID_MAPPING = 49
+INVALID_MAPPING, INVALID_RECORD = 49, 87
 MiB = 1 << 20
 
 
@@ -41,7 +43,10 @@ async def send(
     """Send records, and return Kafka's number of what was wrong."""
     producer = who["producer_id"], who["producer_epoch"], sequence
     records = of(topic, records=[batch(*values, producer=producer, is_transactional=True)])
-    answer = await end.ask("Produce", **TILL, acks=-1, timeout_ms=30_000, topics=records)
+    name = who["transactional_id"]
+    answer = await end.ask(
+        "Produce", transactional_id=name, acks=-1, timeout_ms=30_000, topics=records
+    )
     return one(answer["topics"])["error"]
 
 
@@ -108,6 +113,71 @@ async def test_a_refused_part_makes_the_commit_fail(any_node: Any, way: str) -> 
         assert await send(end, who, 20, b"later") == 0  # some clients count what was refused
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["later"]
+
+
+@pytest.mark.parametrize("comes_again", [True, False])
+@pytest.mark.parametrize(
+    ("error", "refused"),
+    [
+        (DiskFull, (HoldBatch,)),
+        (Throttled, (HoldOffsets,)),
+        (Throttled, (HoldBatch, RefuseParts)),
+        (Throttled, (HoldOffsets, RefuseParts)),
+    ],
+)
+async def test_a_part_that_found_no_room_has_to_come_again(
+    node: Any, monkeypatch: pytest.MonkeyPatch, error: Any, refused: Any, comes_again: bool
+) -> None:
+    """Also if the log had no room for the refusal either."""
+    submit = node.replica.writes.submit
+
+    def crowded(command: Any, *rest: Any) -> Any:
+        if isinstance(command, refused):
+            raise error("no room")
+        return submit(command, *rest)
+
+    async def part() -> int:
+        return await (send(end, who, 1, b"b") if HoldBatch in refused else commit_offset(end, who))
+
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        with monkeypatch.context() as patch:
+            patch.setattr(node.replica.writes, "submit", crowded)
+            assert await part() != 0
+        if RefuseParts not in refused:
+            await node.restart()
+        if comes_again:
+            assert await part() == 0
+        else:
+            assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+            assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
+            await add(end, who)
+            assert await send(end, who, 2, b"later") == 0
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert (await values(node))[0] == ("a" if comes_again else "later")
+
+
+async def test_a_batch_under_another_name_leaves_the_transaction_alone(any_node: Any) -> None:
+    await any_node.create("orders")
+    async with kafka(any_node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        for topic in ("orders", "_audit"):
+            assert await send(end, who | {"transactional_id": "another"}, 1, b"x", topic=topic) != 0
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert await values(any_node) == ["a"]
+
+
+async def test_a_record_without_a_key_is_invalid_in_a_transaction_too(any_node: Any) -> None:
+    await any_node.create("states", **{"cleanup.policy": "compact"})
+    async with kafka(any_node.config.http) as end:
+        who = await registered(end)
+        await add(end, who, "states")
+        assert await send(end, who, 0, b"x", topic="states") == INVALID_RECORD
 
 
 async def test_a_transaction_is_its_own_producers_alone(node: Any) -> None:

@@ -234,3 +234,19 @@ async def test_a_consumer_of_the_new_protocol_hears_that_it_is_not_spoken(node: 
 
     await node.create("orders")
     assert "not supported" in (await asyncio.to_thread(run)).str()
+
+
+async def test_apply_judges_who_commits_a_negative_offset(
+    node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.create("orders")
+    reader = await connect(node)
+    await gather(reader)
+    assert await reader.commit(-2) == 0
+
+    async def overtaken(_: str, claimed: Any) -> Any:
+        """Let it pass, as if the next roster came between this check and the commit."""
+        return claimed
+
+    monkeypatch.setattr(node.server.broker.coordinator, "committer", overtaken)
+    assert await reader.commit(-2, member="gone") == UNKNOWN_MEMBER

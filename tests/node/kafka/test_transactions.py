@@ -6,6 +6,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from support.kafka import KafkaEnd, batch, kafka, of, one, raise_level
 
 TILL = {"transactional_id": "till"}
@@ -110,10 +112,32 @@ async def test_one_that_times_out_frees_its_offsets_without_a_request(node: Any)
         await end.ask("TxnOffsetCommit", **who, **OUTSIDER, topics=PLACE)
         await node.until(lambda: node.replica.held.is_lost(holder_of(who)))
         assert await position(end, only_stable=True) == (-1, 0)
-        assert await numbers(end, who) == LOST
+        for _ in range(2):  # without an end, the rest of it would be committed alone
+            assert await numbers(end, who) == LOST
+            assert await numbers(end, who) == LOST
+            await node.restart()
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
         for wanted in (ABORTABLE, 0):  # who was told may begin the next one
             assert error_of(await end.ask("AddPartitionsToTxn", **who, topics=PLACES)) == wanted
+
+
+@pytest.mark.parametrize("tries_commit", [True, False])
+async def test_the_next_leader_tells_a_begun_one_from_the_commit_before(
+    node: Any, tries_commit: bool
+) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        assert await numbers(end, who) == [0, 0, 0, 0]
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+        assert error_of(await end.ask("AddPartitionsToTxn", **who, topics=PLACES)) == 0
+        await node.restart()
+        if tries_commit:  # its only batch may have met no leader
+            assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+        assert (await end.ask("EndTxn", **who, commits=False))["error"] == 0
+        assert await numbers(end, who, 2) == [0, 0, 0, 0]
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
+    assert len((await node.read("orders"))["records"]) == 2
 
 
 async def test_a_part_behind_the_end_opens_no_transaction(node: Any) -> None:
