@@ -114,35 +114,37 @@ def _positions(call: Call, wanted: Values, refused: int, held: set[tuple[str, st
     (KIP-447).
     """
     group = wanted["group"]
-    answer = {"group": group, "topics": []}
     try:
         call.check("read", group=group)
     except Exception as error:
         refused = group_refusal_of(error).number
-    if refused:
-        return answer | {"error": refused}
-    known = _known(call, group) | {
-        split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
-        for name, stream in held
-        if name == group and call.caller.may("read", stream=stream)
-    }
+    known: dict[tuple[str, int], Values] = {}
+    if not refused:
+        known = _known(call, group) | {
+            split_partition(stream): {"error": UNSTABLE_OFFSET_COMMIT}
+            for name, stream in held
+            if name == group and call.caller.may("read", stream=stream)
+        }
     if wanted["topics"] is None:
         named: dict[str, list[int]] = {}
         for topic, index in known:
             named.setdefault(topic, []).append(index)
     else:
         named = {topic["name"]: topic["partitions"] for topic in wanted["topics"]}
-    return answer | {
+    return {
+        "group": group,
+        "error": refused,
         "topics": [
             {
                 "name": topic,
                 "partitions": [
-                    {"index": index} | known.get((topic, index), {})
+                    # aiokafka reads only this error: without it, nothing seems committed.
+                    {"index": index, "error": refused} | known.get((topic, index), {})
                     for index in dict.fromkeys(indexes)
                 ],
             }
             for topic, indexes in named.items()
-        ]
+        ],
     }
 
 

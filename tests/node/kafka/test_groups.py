@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.node.kafka.protocol.errors import POLICY_VIOLATION
+from cute_logger.node.kafka.protocol.errors import NOT_COORDINATOR, POLICY_VIOLATION
 from support.applied import lower
 from support.kafka import kafka, of, one
 
@@ -67,3 +67,12 @@ async def test_an_offset_below_0_is_kept_from_level_6_on(node: Any, level: int) 
             asked = [{"name": "orders", "partitions": [0]}]
             answer = await end.ask("OffsetFetch", 5, group="billing", topics=asked)
             assert one(answer["topics"])["offset"] == told
+
+
+async def test_a_follower_refuses_the_offset_of_each_partition(cluster: list[Any]) -> None:
+    """aiokafka reads only the partitions' errors: it would take none for nothing committed."""
+    asked = [{"name": "orders", "partitions": [0]}]
+    async with kafka(cluster[1].config.http) as end:
+        for version in (1, 3):
+            answer = await end.ask("OffsetFetch", version, group="billing", topics=asked)
+            assert one(answer["topics"])["error"] == NOT_COORDINATOR
