@@ -52,7 +52,7 @@ COMMANDS = {
         ".recover_command:recover", "After a majority is lost for ever: compare, begin anew."
     ),
     "search": Command(".search_command:search", "Print the records that an index finds."),
-    "sim": Command(".sim_command:sim", "Simulate clusters under faults, seed by seed."),
+    "sim": Command("...testing.sim.command:sim", "Simulate clusters under faults, seed by seed."),
     "stream": Command(
         ".streams_command:stream", "Create, list, show, alter, trim and remove streams."
     ),

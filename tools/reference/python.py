@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final
 
 from cute_logger import client, testing
+from cute_logger.testing import sim
 
 from .docstrings import attributes, paragraphs
 
@@ -55,6 +56,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.Gap,
     ),
     "Failover tests": (testing.CuteCluster,),
+    "Simulation": (sim.Sim,),
 }
 MADE_BY_CALLERS: Final = {client.Client, client.LogHandler}
 """Classes whose arguments are not their fields."""
@@ -119,6 +121,8 @@ def _signature(name: str, call: object) -> str:
             parts.append("*")
             is_named = True
         text = each.name if each.annotation is each.empty else f"{each.name}: {each.annotation}"
+        if each.kind is each.VAR_POSITIONAL:
+            text, is_named = f"*{text}", True
         parts.append(text if each.default is each.empty else f"{text} = {each.default!r}")
     result = "" if said.return_annotation in (said.empty, "None") else said.return_annotation
     # A line ends between two arguments, not within one.

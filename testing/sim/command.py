@@ -3,20 +3,31 @@
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 
 import click
 
+from ...common.units import duration_text, parse_span_ms
+from ...node.cli.output import print_json, print_table
+from ...node.setting_values import Number
 from ...replication.sim.modes import MODES
 from ...replication.sim.runner import Result, simulate
-from .output import print_json, print_table
+from .app_seeds import play_seeds, report
+from .plan import FAULTS, Plan
 
 FAILURES_SHOWN = 20
 PROGRESS_SEEDS = 500
+WHOLE = "whole"
+WHOLE_SCENARIO = os.path.join(os.path.dirname(__file__), "workload", "whole.py")
+PERIOD = "15s"
+PERIOD_MS = Number(1_000, 3_600_000, parse_span_ms, duration_text)
+_FAULTS = "\n".join(f"  {name:18}{summary}" for name, summary in FAULTS.items())
 
 
 @dataclass(slots=True)
@@ -43,7 +54,23 @@ class Tally:
 
 
 @click.command(
-    epilog="Examples: cute sim --seeds 1000        cute sim --mode evil --seed 42 --trace"
+    epilog=f"""\b
+Faults with --app:
+{_FAULTS}
+
+\b
+Examples:
+  cute sim --seeds 1000
+  cute sim --mode evil --seed 42 --trace
+  cute sim --app sim_shop.py --seeds 1000
+  cute sim --app sim_shop.py --seed 4 --history
+"""
+)
+@click.option(
+    "--app",
+    metavar="FILE",
+    type=click.Path(exists=True, dir_okay=False),
+    help="Run your own programs beside whole nodes: a file with `def simulate(sim)`.",
 )
 @click.option(
     "--seeds", "count", type=click.IntRange(1), default=100, show_default=True, help="How many."
@@ -52,47 +79,93 @@ class Tally:
 @click.option("--seed", type=click.IntRange(0), help="Only this seed.")
 @click.option(
     "--mode",
-    type=click.Choice(["all", *MODES], case_sensitive=False),
+    type=click.Choice(["all", *MODES, WHOLE], case_sensitive=False),
     default="all",
     show_default=True,
-    help="How hostile the world is; all takes them in turn.",
+    help="How hostile the world is; all takes them in turn, but for whole: whole nodes with real "
+    "clients, which is played like --app.",
 )
 @click.option("--jobs", type=click.IntRange(1), help="Processes.  [default: one per core]")
 @click.option("--trace", is_flag=True, help="Print everything that happened; with --seed.")
+@click.option(
+    "--faults", metavar="all|none|LIST", help="With --app: the faults to draw from.  [default: all]"
+)
+@click.option(
+    "--for",
+    "period",
+    metavar="TIME",
+    help=f"With --app: begin no fault after this virtual time.  [default: {PERIOD}]",
+)
+@click.option("--history", is_flag=True, help="With --app and --seed: print the whole history.")
+@click.option("--keep-going", is_flag=True, help="With --app: count all seeds that fail.")
 @click.option("--json", "as_json", is_flag=True, help="Print machine-readable output.")
 def sim(
+    app: str | None,
     count: int,
     first: int,
     seed: int | None,
     mode: str,
     jobs: int | None,
     trace: bool,
+    faults: str | None,
+    period: str | None,
+    history: bool,
+    keep_going: bool,
     as_json: bool,
-) -> None:
+) -> int:
     """Simulate whole clusters under faults and check what they promised.
 
-    The same seed is the same run, byte for byte. Exit status 1 if any seed broke a promise.
+    The same seed is the same run, byte for byte. Exit status 1 if any seed broke a promise. With
+    --app also 1 if a check failed or nothing happened, and 2 if the file cannot be simulated.
     """
-    if trace and seed is None:
-        raise click.UsageError("--trace goes with --seed")
+    if (trace or history) and seed is None:
+        raise click.UsageError(f"{'--trace' if trace else '--history'} goes with --seed")
+    jobs = jobs or os.cpu_count() or 1
+    if app is not None or mode == WHOLE:
+        if trace or (app is not None and mode != "all"):
+            raise click.UsageError(
+                "--mode and --trace do not go with --app: see --faults, --history"
+            )
+        seeds = range(first, first + count) if seed is None else range(seed, seed + 1)
+        found = play_seeds(_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
+        again = ["cute", "sim", *(["--app", app] if app else ["--mode", WHOLE])]
+        again += [*(["--faults", faults] if faults else []), *(["--for", period] if period else [])]
+        return report(*found, shlex.join(again), history=history, as_json=as_json)
+    if faults or period or history or keep_going:
+        raise click.UsageError("--faults, --for, --history and --keep-going go with --app")
     modes = list(MODES) if mode == "all" else [mode]
     if seed is not None:
         first, count = seed, len(modes)
     if trace:
-        _print_trace(modes, first)
-        return
+        return _print_trace(modes, first)
     started = time.monotonic()
     tallies = {name: Tally() for name in modes}
     plays = [(modes[number % len(modes)], first + number // len(modes)) for number in range(count)]
-    for played, (name, result) in enumerate(_played(plays, jobs or os.cpu_count() or 1), 1):
+    for played, (name, result) in enumerate(_played(plays, jobs), 1):
         tallies[name].add(result)
         if played % PROGRESS_SEEDS == 0:
             print(f"{played:,} of {count:,} seeds", file=sys.stderr, flush=True)
         if result.violations and not as_json:
             print(f"{name} {result.seed}: {result.violations[0]}", flush=True)
     _print(tallies, time.monotonic() - started, as_json=as_json)
-    if any(tally.failed for tally in tallies.values()):
-        sys.exit(1)
+    return int(any(tally.failed for tally in tallies.values()))
+
+
+def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
+    for library in ("greenlet",) if app else ("greenlet", "aiokafka"):
+        if find_spec(library) is None:
+            raise click.UsageError(f"this needs {library}: install the package with its extra sim")
+    try:
+        seconds = PERIOD_MS(period or PERIOD) / 1000
+    except ValueError as error:
+        raise click.UsageError(f"--for: {error}") from error
+    names = [name.strip() for name in (faults or "all").split(",")]
+    if names in (["all"], ["none"]):
+        names = list(FAULTS) if names == ["all"] else []
+    for name in names:
+        if name not in FAULTS:
+            raise click.UsageError(f"--faults: {name!r} is none of {', '.join(FAULTS)}")
+    return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 
 def _played(plays: list[tuple[str, int]], jobs: int) -> Iterator[tuple[str, Result]]:
@@ -105,7 +178,7 @@ def _played(plays: list[tuple[str, int]], jobs: int) -> Iterator[tuple[str, Resu
         yield from zip(names, pool.map(simulate, names, seeds, chunksize=4), strict=True)
 
 
-def _print_trace(modes: list[str], seed: int) -> None:
+def _print_trace(modes: list[str], seed: int) -> int:
     failed = False
     for name in modes:
         result = simulate(name, seed, lines_max=None)
@@ -115,8 +188,7 @@ def _print_trace(modes: list[str], seed: int) -> None:
         for violation in result.violations:
             print(f"--- {violation}")
         failed = failed or bool(result.violations)
-    if failed:
-        sys.exit(1)
+    return int(failed)
 
 
 def _print(tallies: dict[str, Tally], seconds: float, *, as_json: bool) -> None:

@@ -1,0 +1,96 @@
+"""`cute sim --app`: plays a scenario's seeds, and prints what they found."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import closing
+from dataclasses import dataclass, field
+from typing import Final
+
+import xxhash
+
+from ...node.cli.output import print_json
+from .campaign import confirmed, played
+from .plan import Outcome, Plan, Verdict
+
+LINES_SHOWN: Final = 200
+"""Lines of a failure's history that are printed without `--history`: the newest."""
+PROGRESS_S: Final = 10.0
+EXIT_CODES: Final = {Verdict.PASS: 0, Verdict.FAIL: 1, Verdict.VACUOUS: 1, Verdict.ERROR: 2}
+
+
+@dataclass(slots=True)
+class Tally:
+    seeds: int = 0
+    faults: int = 0
+    records: int = 0
+    virtual_s: float = 0.0
+    failed: list[int] = field(default_factory=list)
+    traces: xxhash.xxh3_64 = field(default_factory=xxhash.xxh3_64)
+
+    def add(self, outcome: Outcome) -> None:
+        self.seeds += 1
+        self.faults += outcome.faults
+        self.records += outcome.records
+        self.virtual_s += outcome.virtual_s
+        self.traces.update(outcome.trace.encode())
+        if outcome.verdict is not Verdict.PASS:
+            self.failed.append(outcome.seed)
+
+
+def play_seeds(plan: Plan, seeds: range, jobs: int, *, keeps_going: bool) -> tuple[Tally, Outcome]:
+    """Return the tally, and the first seed that did not pass, or else the first of all.
+
+    That seed is played twice, unless it is the only one and has passed.
+    """
+    tally, shown, told_at = Tally(), None, time.monotonic()
+    with closing(played(plan, seeds, min(jobs, len(seeds)))) as outcomes:
+        for outcome in outcomes:
+            tally.add(outcome)
+            if shown is None or tally.failed == [outcome.seed]:
+                shown = outcome
+            if outcome.verdict is Verdict.ERROR:
+                return tally, outcome
+            if tally.failed and not keeps_going:
+                break
+            if sys.stderr.isatty() and time.monotonic() > told_at + PROGRESS_S:
+                told_at = time.monotonic()
+                print(f"{tally.seeds:,} of {len(seeds):,} seeds", file=sys.stderr, flush=True)
+    assert shown is not None
+    return tally, confirmed(plan, shown) if tally.failed or len(seeds) > 1 else shown
+
+
+def report(tally: Tally, shown: Outcome, again: str, *, history: bool, as_json: bool) -> int:
+    """Print the result and return the exit code. `again` is the command, without its seed."""
+    has_passed = shown.verdict is Verdict.PASS
+    again = f"{again} --seed {shown.seed} --history"
+    lines = shown.history if history else [] if has_passed else shown.history[-LINES_SHOWN:]
+    if as_json:
+        print_json(
+            {
+                "verdict": shown.verdict,
+                "seeds": tally.seeds,
+                "failed": tally.failed,
+                "faults": tally.faults,
+                "records": tally.records,
+                "trace": tally.traces.hexdigest(),
+                "reason": shown.reason or None,
+                "history": lines,
+                "again": None if has_passed else again,
+            }
+        )
+        return EXIT_CODES[shown.verdict]
+    if 0 < len(lines) < len(shown.history):
+        print(f"({len(shown.history) - len(lines):,} earlier lines: see --history)")
+    if lines:
+        print("\n".join(lines), end="\n\n")
+    print(
+        f"{tally.seeds:,} {'seed' if tally.seeds == 1 else 'seeds'}, {len(tally.failed):,} failed: "
+        f"{tally.faults:,} faults, {tally.records:,} records, {tally.virtual_s:,.0f} virtual s, "
+        f"trace {tally.traces.hexdigest()}"
+    )
+    print(
+        "PASS" if has_passed else f"{shown.verdict} in seed {shown.seed}: {shown.reason}\n{again}"
+    )
+    return EXIT_CODES[shown.verdict]

@@ -1,0 +1,141 @@
+"""The client's calls with their outcomes, and log records, as lines of the history."""
+
+from __future__ import annotations
+
+import logging
+import reprlib
+from collections.abc import Awaitable, Callable
+from functools import wraps
+from typing import Any, Final
+
+from ...client.answers.groups import TxAppend, TxCommit, TxJob, TxReceipt
+from ...client.answers.streams import Receipt
+from ...client.async_client import AsyncClient
+from ...client.consumer.consumer import Consumer
+from ...client.errors import CuteError
+from ...client.producer.send_window import SendWindow
+from ...client.record import Record
+from ...client.work.job import Job
+from ...client.work.worker import Worker
+from ...node.logs import facts_of
+from .system.kernel import kernel
+
+TOLD: Final = (
+    *("produce", "transact", "commit_offset", "resend", "read", "get"),
+    *("create_stream", "alter_stream", "trim", "delete_stream", "delete_group"),
+)
+"""The methods of `AsyncClient` whose calls are told; polls and renewals would drown them."""
+_OPTIONS_TOLD: Final = ("key", "idempotency_key", "if_offset", "offset")
+
+under_way: Final[dict[int, list[str]]] = {}
+"""Calls that have no outcome yet, by process id."""
+
+
+class _Brief(reprlib.Repr):
+    def __init__(self) -> None:
+        super().__init__()
+        self.maxstring = self.maxother = 50
+        self.maxlist = 3
+
+    def repr_instance(self, value: object, level: int) -> str:
+        match value:
+            case Record():
+                return self.repr1(value.value, level)
+            case Receipt():
+                span = f"..{value.last_offset}" if value.last_offset > value.first_offset else ""
+                again = ", a duplicate" if value.duplicate else ""
+                return f"{value.stream}[{value.first_offset}{span}]{again}"
+            case TxReceipt():
+                return self.repr1(value.appends, level) if value.appends else "done"
+            case TxAppend():
+                return f"{value.stream}: {self.repr1(value.records, level)}"
+            case TxCommit() | TxJob():
+                return f"{value.group} at {value.stream}[{value.offset}]"
+            case bytes():
+                return super().repr_instance(value[:100], level)
+        return "done" if value is None or hasattr(value, "__dataclass_fields__") else _kind(value)
+
+
+def _kind(value: object) -> str:
+    """Return a value in words that hold no address, which would differ from run to run."""
+    return repr(value) if isinstance(value, float | bool) else type(value).__name__
+
+
+_brief: Final = _Brief().repr
+
+
+def _tell(text: str) -> None:
+    if kernel.process.machine.name != "checks":
+        kernel.process.on_output(text)
+
+
+def _told(
+    method: Callable[..., Awaitable[Any]], words: Callable[..., str]
+) -> Callable[..., Awaitable[Any]]:
+    """Return `method`, telling `words(*arguments)` and the outcome of each call."""
+
+    @wraps(method)
+    async def call(*args: Any, **options: Any) -> Any:
+        text, calls = words(*args, **options), under_way.setdefault(kernel.process.pid, [])
+        calls.append(text)
+        try:
+            result = await method(*args, **options)
+        except CuteError as failure:
+            _tell(f"{text} raises {type(failure).__name__}: {failure.detail}")
+            raise
+        finally:
+            calls.remove(text)
+        _tell(f"{text} → {_brief(result) if not isinstance(result, Consumer) else 'its turn'}")
+        return result
+
+    return call
+
+
+def _call_of(name: str) -> Callable[..., str]:
+    def words(_: object, *args: object, **options: object) -> str:
+        named = [f"{each}={_brief(options[each])}" for each in _OPTIONS_TOLD if options.get(each)]
+        return f"{name}({', '.join([*map(_brief, args), *named])})"
+
+    return words
+
+
+def _taking(take: Callable[[Any], Record | Job | None]) -> Callable[[Any], Record | Job | None]:
+    @wraps(take)
+    def told(source: Consumer | Worker) -> Record | Job | None:
+        item = take(source)
+        if item is not None:
+            record = item.record if isinstance(item, Job) else item
+            attempt = f", attempt {item.attempt}" if isinstance(item, Job) else ""
+            _tell(f"gets {source._stream}[{record.offset}] {_brief(record)}{attempt}")
+        return item
+
+    return told
+
+
+class _LogLines(logging.Formatter):
+    """The format for a program that has not set up logging."""
+
+    def format(self, record: logging.LogRecord) -> str:
+        facts = "".join(f" {name}={value!r}" for name, value in facts_of(record).items())
+        error = f": {record.exc_info[1]!r}" if record.exc_info else ""
+        return f"{record.levelname} {record.getMessage()}{facts}{error}"
+
+
+def install() -> None:
+    """Wrap the client's methods. `Client` binds them when it is imported, so call this first."""
+    replaced: list[tuple[type, str, object]] = [
+        *((AsyncClient, name, _told(getattr(AsyncClient, name), _call_of(name))) for name in TOLD),
+        (SendWindow, "_fly", _told(SendWindow._fly, lambda *_: "the producer's batch")),
+        (Consumer, "__aenter__", _told(Consumer.__aenter__, _consuming)),
+        (Consumer, "take", _taking(Consumer.take)),
+        (Worker, "take", _taking(Worker.take)),
+    ]
+    for owner, name, value in replaced:
+        setattr(owner, name, value)
+    assert logging.lastResort is not None
+    logging.lastResort.setLevel(logging.INFO)
+    logging.lastResort.setFormatter(_LogLines())
+
+
+def _consuming(consumer: Consumer) -> str:
+    return f"consume({consumer._stream!r}, group={consumer._group!r})"

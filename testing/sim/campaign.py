@@ -1,0 +1,87 @@
+"""Plays many seeds of a scenario in parallel, and confirms what they find."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections import deque
+from collections.abc import Generator, Iterable
+from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict, replace
+from itertools import cycle, zip_longest
+from tempfile import TemporaryDirectory
+from typing import Final
+
+import msgspec
+
+from .plan import Outcome, Plan, Verdict
+
+AHEAD: Final = 4
+"""Seeds that each player is given in advance."""
+
+
+class Player:
+    """A fresh interpreter that plays seeds one after the other: `player.py`."""
+
+    def __init__(self, plan: Plan) -> None:
+        self._folder = TemporaryDirectory(prefix="cute-sim-", ignore_cleanup_errors=True)
+        scratch = os.path.join(os.path.realpath(self._folder.name), "seed")
+        module = f"{__package__}.player"
+        self._process = subprocess.Popen(  # noqa: S603  # this interpreter
+            [sys.executable, "-P", "-m", module, json.dumps(asdict(plan)), scratch],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**os.environ, "PYTHONHASHSEED": "0", "TZ": "UTC"},
+            process_group=0,  # so that `close` reaches the fork that plays
+        )
+
+    def ask(self, seed: int) -> None:
+        assert self._process.stdin is not None
+        with suppress(BrokenPipeError):  # `outcome` reports it
+            os.write(self._process.stdin.fileno(), b"%d\n" % seed)
+
+    def outcome(self, seed: int) -> Outcome:
+        """Return the outcome of the oldest seed asked for, which is `seed`."""
+        assert self._process.stdout is not None
+        line = self._process.stdout.readline()
+        if not line:
+            return Outcome(seed, Verdict.ERROR, "the simulator's process has ended")
+        return msgspec.convert(json.loads(line), Outcome)
+
+    def close(self) -> None:
+        with self._process, suppress(ProcessLookupError):
+            os.killpg(self._process.pid, signal.SIGKILL)
+        self._folder.cleanup()
+
+
+def played(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, None, None]:
+    """Yield the outcome of each seed, in their order."""
+    with ExitStack() as stack:
+        players = [stack.enter_context(closing(Player(plan))) for _ in range(jobs)]
+        asked: deque[tuple[Player, int]] = deque()
+        for player, seed in zip(cycle(players), seeds):
+            player.ask(seed)
+            asked.append((player, seed))
+            if len(asked) >= AHEAD * jobs:
+                yield Player.outcome(*asked.popleft())
+        while asked:
+            yield Player.outcome(*asked.popleft())
+
+
+def confirmed(plan: Plan, first: Outcome) -> Outcome:
+    """Play a seed again in another interpreter; return an ERROR if it went another way."""
+    (second,) = played(plan, [first.seed], 1)
+    if (second.verdict, second.trace) == (first.verdict, first.trace):
+        return first
+    pairs = zip_longest(first.history, second.history, fillvalue="(nothing more)")
+    parting = next((f"\n{one}\n{other}" for one, other in pairs if one != other), "")
+    reason = (
+        f"two plays of this seed differ ({first.verdict}, then {second.verdict}): a program "
+        "depends on something that is not simulated, such as a file outside its working folder "
+        "or the order of a set of functions, of classes or, before Python 3.12, of tuples with None"
+        f"{parting}"
+    )
+    return replace(first, verdict=Verdict.ERROR, reason=f"{first.reason}\n{reason}".lstrip())

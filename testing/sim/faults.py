@@ -1,0 +1,194 @@
+"""Faults that a seed injects into the cluster and into the programs.
+
+Each seed draws its own share of the allowed kinds and its own pace: few kinds in quick succession
+reach states that an even mix of all does not. Faults may overlap.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+from typing import Final
+
+from ...client.async_client import AsyncClient
+from ...client.errors import CuteError
+from .nodes import Cluster, Node
+from .programs import Program
+from .system import tcp
+from .system.kernel import Machine, Process, kernel
+
+KIND_SHARE: Final = 0.5
+"""Chance that a seed uses an allowed kind of fault."""
+SPANS_S: Final = (0.1, 0.5, 2.0, 4.0)
+"""Typical lengths of a fault: from a hiccup to several election timeouts."""
+LONG_PAUSE_S: Final = 20.0
+"""Typical length of a program's long pause: more than a consumer's lease."""
+AIM_S: Final = 0.006
+"""Longest time from the start of an fsync to a fault that is aimed at it."""
+CLOCK_SHIFT_S: Final = 3600
+
+
+class Faults:
+    def __init__(
+        self, cluster: Cluster, programs: list[Program], allowed: list[str], chance: Random
+    ) -> None:
+        self.count = 0
+        self._cluster = cluster
+        self._programs = programs
+        self._chance = chance
+        self._allowed = allowed
+        self._begin_until = 0.0
+        self._last_until = 0.0
+        self._operator = Process(tcp.add_machine("operator", "127.0.3.2"))
+
+    @property
+    def have_ended(self) -> bool:
+        return kernel.scheduler.now > max(self._begin_until, self._last_until)
+
+    def begin(self, seconds: float) -> None:
+        """Inject faults for so long; the last ones may last longer."""
+        chance = self._chance
+        self._begin_until = kernel.scheduler.now + seconds
+        kernel.scheduler.at(self._begin_until, self._spare_programs)
+        of_programs = [kind for kind in self._allowed if kind.endswith(("-program", "-clients"))]
+        of_nodes = [kind for kind in self._allowed if kind not in of_programs]
+        for allowed, gaps_s in ((of_nodes, (1.0, 2.0, 4.0)), (of_programs, (0.5, 1.0, 2.0))):
+            kinds = [kind for kind in allowed if chance.random() < KIND_SHARE] or allowed
+            if "kill-program" in allowed:  # the commonest fault, and the one that programs forget
+                kinds = [*kinds, "kill-program", "kill-program"]
+            if kinds:
+                self._plan_next(kinds, chance.choice(gaps_s))
+
+    def _plan_next(self, kinds: list[str], gap_s: float) -> None:
+        def strike_and_go_on() -> None:
+            if kernel.scheduler.now < self._begin_until:
+                self._strike_soon(self._chance.choice(kinds))
+                self._plan_next(kinds, gap_s)
+
+        kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_go_on)
+
+    def _strike_soon(self, kind: str) -> None:
+        """Strike now, or while the next write is under way: by chance that would be rare."""
+        strike = partial(self._strike, kind)
+        if self._chance.random() < 0.5:
+            strike()
+        else:
+            aim = partial(kernel.scheduler.after, self._chance.random() * AIM_S, strike)
+            self._cluster.on_sync.append(aim)
+
+    def _strike(self, kind: str) -> None:
+        if kernel.scheduler.now >= self._begin_until:
+            return
+        chance, nodes = self._chance, self._cluster.nodes
+        span_s = chance.choice(SPANS_S) * chance.uniform(0.5, 1.5)
+        act, _, whom = kind.rpartition("-")
+        leader = self._cluster.leader()
+        if whom in ("program", "clients"):
+            self._strike_programs(kind, span_s)
+        elif whom == "all":
+            self._strike_nodes(kind, act, nodes, span_s)
+        elif whom == "follower":
+            follower = chance.choice([node for node in nodes if node is not leader])
+            self._strike_nodes(kind, act, [follower], span_s)
+        elif leader is not None:
+            self._strike_nodes(kind, act or kind, [leader], span_s)
+
+    def _strike_nodes(self, kind: str, act: str, nodes: list[Node], span_s: float) -> None:
+        node, until = nodes[0], kernel.scheduler.now + span_s
+        lasting = f" for {span_s:.1f} s"
+        if act in ("kill", "power"):
+            for each in nodes:
+                each.kill(power=act == "power")
+                kernel.scheduler.at(until, each.start)
+        elif act == "pause" and node.process is not None:
+            node.process.paused_until = max(node.process.paused_until, until)
+        elif act == "cut-off":
+            for other in self._cluster.nodes:
+                if other is not node:
+                    node.machine.cut(other.machine, until)
+        elif act == "shift":
+            node.machine.wall_shift_s = CLOCK_SHIFT_S
+            kernel.scheduler.at(until, partial(setattr, node.machine, "wall_shift_s", 0.0))
+        elif act == "wipe" and self._cluster.is_whole():  # two lost disks are a lost majority
+            node.wipe()
+            kernel.scheduler.at(until, node.start)
+        elif act == "drain":
+            self._operate(partial(_drain, node.id, span_s))
+        elif act == "transfer":
+            self._operate(AsyncClient.transfer_leadership)
+            lasting = ""
+        elif act == "restart" and node.restart():
+            lasting = ""
+        else:
+            return
+        self._tell(f"{kind}: {', '.join(each.id for each in nodes)}{lasting}", until)
+
+    def _operate(self, act: Callable[[AsyncClient], Awaitable[object]]) -> None:
+        async def operate() -> None:
+            async with AsyncClient(self._cluster.urls) as log:
+                with suppress(CuteError):  # another fault came in between
+                    await act(log)
+
+        self._operator.spawn(lambda: asyncio.run(operate()))
+
+    def _strike_programs(self, kind: str, span_s: float) -> None:
+        chance = self._chance
+        is_gentle = kind == "cut-off-program"
+        running = [each for each in self._programs if each.process and (each.crashes or is_gentle)]
+        if not running:
+            return
+        program = chance.choice(running)
+        if kind == "restart-clients":
+            for each in running:
+                self._kill(kind, each)
+        elif is_gentle:
+            nodes = chance.sample(self._cluster.nodes, chance.randint(1, len(self._cluster.nodes)))
+            self._cut(kind, program.machine, nodes, span_s)
+        else:
+            assert program.process is not None
+            strike = partial(self._kill, kind, program)
+            if kind == "pause-program":
+                long_s = LONG_PAUSE_S * chance.uniform(0.9, 1.1)
+                strike = partial(self._pause, program, chance.choice((span_s, span_s, long_s)))
+            # Mostly just after it did something: that is when a program has not yet noted it.
+            effects = chance.choice((0, 1, 1, 2, 3, 5))
+            program.process.doom(strike, effects, int(2 ** chance.uniform(0, 4)) - 1)
+
+    def _kill(self, kind: str, program: Program) -> None:
+        self.count += 1
+        program.kill(kind, power=kind == "power-program")
+
+    def _pause(self, program: Program, span_s: float) -> None:
+        process = program.process
+        assert process is not None
+        process.paused_until = kernel.scheduler.now + span_s
+        text = f"pause-program: {program.name} for {span_s:.1f} s{process.whereabouts()}"
+        self._tell(text, process.paused_until)
+
+    def _cut(self, kind: str, machine: Machine, nodes: list[Node], span_s: float) -> None:
+        until = kernel.scheduler.now + span_s
+        for node in nodes:
+            machine.cut(node.machine, until)
+        names = ", ".join(sorted(node.id for node in nodes))
+        self._tell(f"{kind}: {machine.name} from {names} for {span_s:.1f} s", until)
+
+    def _spare_programs(self) -> None:
+        for program in self._programs:
+            if program.process is not None:
+                program.process.doom(None)
+
+    def _tell(self, text: str, until: float) -> None:
+        self.count += 1
+        self._last_until = max(self._last_until, until)
+        kernel.tell(text, "FAULT")
+
+
+async def _drain(node: str, span_s: float, log: AsyncClient) -> None:
+    try:
+        await log.drain(node)
+        await asyncio.sleep(span_s)
+    finally:
+        await log.undrain(node, timeout=120)

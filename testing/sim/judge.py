@@ -1,0 +1,106 @@
+"""The process that runs a scenario's checks; no fault strikes it."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Callable
+from typing import Final
+
+from ...client.async_client import AsyncClient
+from ...client.errors import CuteError, UnknownStream
+from ...client.sync_client import Client
+from .programs import Program, is_own, own_line
+from .scenario import Check
+from .system.kernel import NotSimulated, kernel
+
+LOOK_S: Final = 0.5
+SETTLED_S: Final = 1.0
+"""Time for which the `eventually` checks must keep passing."""
+LAG_S: Final = 45.0
+"""Longest wait for groups that lag, after the faults: a dead worker's jobs return after 30 s."""
+EVENTUALLY_S: Final = 60.0
+"""Time after the faults within which the `eventually` checks must pass."""
+
+
+def failure_of(check: Check, error: BaseException | None) -> str:
+    """Return why `check` failed: it raised `error`, or returned False."""
+    if error is None:
+        code = getattr(check.function, "__code__", None)
+        line = f" in line {code.co_firstlineno}" if code is not None else ""
+        return f"{check.name}{line} returned False"
+    return f"{check.name}{own_line(error)}: {in_words(error)}"
+
+
+def in_words(error: BaseException) -> str:
+    """Return an assertion's message, or else its source; any other error with its type."""
+    if not isinstance(error, AssertionError):
+        return f"{type(error).__name__}: {error}"
+    places = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    return str(error) or (places[-1].line if places else None) or "AssertionError"
+
+
+class Judge:
+    def __init__(
+        self,
+        urls: list[str],
+        programs: list[Program],
+        always: list[Check],
+        eventually: list[Check],
+    ) -> None:
+        self._programs = programs
+        self._always = always
+        self._eventually = eventually
+        self._log = Client(urls)
+        self._async_log = AsyncClient(urls)
+        self._runner = asyncio.Runner()
+
+    def run(self, have_faults_ended: Callable[[], bool]) -> str | None:
+        """Return why the seed fails; None if it passes."""
+        while not have_faults_ended():
+            if failure := self._first_failure(self._always, is_last=False):
+                return failure
+            kernel.sleep(LOOK_S)
+        kernel.tell("all faults have ended", "FAULT")
+        ended_at = passes_since = kernel.scheduler.now
+        while True:
+            if failure := self._first_failure(self._always, is_last=False):
+                return failure
+            failure = self._first_failure(self._eventually, is_last=True)
+            now = kernel.scheduler.now
+            if failure and now > ended_at + EVENTUALLY_S:
+                return failure
+            if failure or (now < ended_at + LAG_S and self._has_work_left()):
+                passes_since = now + LOOK_S
+            elif now >= passes_since + SETTLED_S:
+                return self._first_failure(self._always, is_last=True)
+            kernel.sleep(LOOK_S)
+
+    def _has_work_left(self) -> bool:
+        """Return whether a group lags: what it repeats may yet break a check that passes now."""
+        if all(program.is_done for program in self._programs):
+            return False
+        try:
+            return any(place.lag for group in self._log.groups() for place in group.streams)
+        except CuteError:
+            return True
+
+    def _first_failure(self, checks: list[Check], *, is_last: bool) -> str | None:
+        for check in checks:
+            try:
+                if self._result(check) is False:
+                    return failure_of(check, None)
+            except NotSimulated:
+                raise
+            except Exception as error:
+                is_early = isinstance(error, UnknownStream) or (
+                    isinstance(error, CuteError) and error.retryable
+                )
+                if is_last or not is_early:
+                    return failure_of(check, error)
+        return None
+
+    def _result(self, check: Check) -> object:
+        log = self._async_log if check.is_async else self._log
+        result = check.function(log) if check.takes_log else check.function()
+        return self._runner.run(result) if asyncio.iscoroutine(result) else result

@@ -1,0 +1,220 @@
+"""Machines that run `cute node`: `run_node` with the default settings, on a simulated disk."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import shutil
+import signal
+import traceback
+from collections.abc import Callable
+from random import Random
+from typing import Final
+
+from ...node import node as node_module
+from ...node.config import NodeConfig
+from ...node.config_sources import load_config
+from ...node.event_loop import new_event_loop
+from ...node.logs import facts_of
+from ...replication.config import ReplicaConfig
+from ...replication.replica import Replica
+from ...replication.runtime import memory
+from ...replication.sim.world.disk import SimDisk
+from ...replication.sim.world.inodes import FolderNode
+from ...storage.filesystem import FileSystem
+from .system import tcp
+from .system.kernel import Process, kernel
+from .system.process_state import send_signal
+
+NODES: Final = 3
+HTTP_PORT: Final = 8100
+"""Node i, from 1, listens at this port + i, as with `cute up`."""
+RAFT_PORT: Final = 9100
+WRITE_S: Final = 0.0001
+SYNC_S: Final = 0.001
+EXPECTED_ERRORS: Final = ("a snapshot was bad", "an administrative act is missing in _audit")
+"""Errors that a sound node logs under faults; any other one fails the seed."""
+
+
+class Disk(SimDisk):
+    """A disk on which every change takes time."""
+
+    def __init__(self, data: str, on_sync: Callable[[], None]) -> None:
+        super().__init__(Random(kernel.chance.random()))
+        self.is_usable = True
+        self._on_sync = on_sync
+        parent = ""
+        for name in os.path.dirname(data).split("/")[1:]:  # made long ago, and so durable
+            self._folder(parent).change({name: FolderNode()})
+            self._folder(parent).sync()
+            parent = f"{parent}/{name}"
+
+    def changing(self, path: str, *, takes_space: bool = False) -> None:
+        if not takes_space:
+            self._on_sync()
+        kernel.sleep(kernel.delay_s(WRITE_S if takes_space else SYNC_S))
+
+
+class NodeProcess(Process):
+    def __init__(self, node: Node) -> None:
+        super().__init__(node.machine)
+        self.node = node
+        self.replica: Replica | None = None
+        """The replica, once it has recovered."""
+
+    def run(self) -> None:
+        logging.root.handlers = [_Log(self.node)]
+        config = self.node.config
+        try:
+            with asyncio.Runner(loop_factory=new_event_loop) as runner:
+                status = runner.run(node_module.run_node(config, lambda: config))
+        except Exception:
+            self.node.cluster.on_failure(f"{self.node.id} crashed:\n{traceback.format_exc()}")
+            status = 1
+        self.exit(status)
+
+    def on_exit(self, status: int) -> None:
+        if status:
+            self.node.cluster.on_failure(f"{self.node.id} exited with status {status}")
+        self.node.kill()
+        kernel.scheduler.after(0.1, self.node.start)
+
+
+class _Replica(Replica):
+    """A replica on its simulated machine's disk."""
+
+    @classmethod
+    async def start(cls, config: ReplicaConfig, *, files: FileSystem | None = None) -> Replica:
+        process = kernel.process
+        assert isinstance(process, NodeProcess)
+        replica = process.replica = await Replica.start(config, files=process.node.disk)
+        # LMDB's files are real, and one interpreter can open each only once at a time.
+        process.held[lambda: replica._engine.recovered.index_files.close()] = None
+        return replica
+
+
+class _Log(logging.Handler):
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+        self._node = node
+
+    def emit(self, record: logging.LogRecord) -> None:
+        text = record.getMessage()
+        if text == "became leader":
+            kernel.tell(f"leads in term {facts_of(record)['term']}")
+        elif record.levelno >= logging.ERROR and text not in EXPECTED_ERRORS:
+            failure = f"{self._node.id} logged an error: {facts_of(record)} {self.format(record)}"
+            self._node.cluster.on_failure(failure)
+
+
+class Node:
+    """One machine of the cluster, across the lives of its process."""
+
+    def __init__(self, cluster: Cluster, number: int) -> None:
+        self.cluster = cluster
+        self.id = f"n{number}"
+        self.machine = tcp.add_machine(self.id, _address(number))
+        self.url = f"http://{_address(number)}:{HTTP_PORT + number}"
+        self.config = _config(number)
+        self.disk = Disk(self.config.data, cluster.synced)
+        self.process: NodeProcess | None = None
+
+    @property
+    def replica(self) -> Replica | None:
+        return self.process.replica if self.process is not None else None
+
+    def start(self) -> None:
+        if self.process is None:
+            self.machine.has_power = True
+            self.process = NodeProcess(self)
+            self.process.spawn(self.process.run)
+
+    def kill(self, *, power: bool = False) -> None:
+        process, self.process = self.process, None
+        if process is not None:
+            process.end(power=power)
+            self.disk.end_process()
+        if power:
+            self.disk.lose_power()
+            self._lose_indexes()
+
+    def restart(self) -> bool:
+        """Send SIGTERM, after which the node ends and starts again; False if it cannot yet."""
+        return self.process is not None and send_signal(self.process, signal.SIGTERM)
+
+    def wipe(self) -> None:
+        self.kill()
+        self.disk = Disk(self.config.data, self.cluster.synced)
+        self._lose_indexes()
+
+    def _lose_indexes(self) -> None:
+        shutil.rmtree(self.config.data, ignore_errors=True)  # only they are on the real disk
+
+
+class Cluster:
+    """Three nodes, and what an observer sees of them from outside the network."""
+
+    def __init__(self, on_failure: Callable[[str], None]) -> None:
+        self.on_failure = on_failure
+        self.on_sync: list[Callable[[], None]] = []
+        """Functions to call once, when a node next begins to make something durable."""
+        self.nodes = [Node(self, number) for number in range(1, NODES + 1)]
+        self.urls = [node.url for node in self.nodes]
+
+    def synced(self) -> None:
+        waiting, self.on_sync = self.on_sync, []
+        for call in waiting:
+            call()
+
+    def leader(self) -> Node | None:
+        """Return the node that believes it leads in the latest term."""
+        terms = {
+            node.replica.status.term: node
+            for node in self.nodes
+            if node.replica is not None and node.replica.status.is_leader
+        }
+        return terms[max(terms)] if terms else None
+
+    def is_whole(self) -> bool:
+        """Return whether every node serves, and votes with the disk that it has now."""
+        for node in self.nodes:
+            if node.replica is None or not node.replica.status.ready:
+                return False
+            members = node.replica._engine.core.members
+            own = members.newest.get(node.id)
+            if own is None or own.becomes_voter or own.disk_id != members.disk_id:
+                return False
+        return True
+
+    def records(self) -> int:
+        """Return how many records were appended to the users' streams that exist now."""
+        machines = [node.replica._engine.machine for node in self.nodes if node.replica]
+        counts = (
+            sum(stream.next_offset for name, stream in machine.streams.items() if name[0] != "_")
+            for machine in machines
+        )
+        return max(counts, default=0)
+
+
+def _address(number: int) -> str:
+    return f"127.0.1.{number}"
+
+
+def _config(number: int) -> NodeConfig:
+    raft = {each: f"{_address(each)}:{RAFT_PORT + each}" for each in range(1, NODES + 1)}
+    flags = {
+        "id": f"n{number}",
+        "data": os.path.abspath(f"../n{number}"),
+        "http": f"{_address(number)}:{HTTP_PORT + number}",
+        "raft": raft[number],
+        "cluster": ",".join(f"n{each}={address}" for each, address in raft.items()),
+    }
+    return load_config(flags, {})
+
+
+def install() -> None:
+    """Give nodes their simulated disks, and keep the interpreter's real memory from them."""
+    vars(node_module).update(Replica=_Replica)
+    vars(memory).update(_resident_bytes=lambda: 0, give_back=lambda: None)
+    os.environ.pop("NOTIFY_SOCKET", None)

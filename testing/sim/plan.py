@@ -1,0 +1,69 @@
+"""The messages between the command and its players; a player imports this before all else."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Final
+
+FAULTS: Final = {
+    "kill-leader": "kill -9 the leader",
+    "kill-follower": "kill -9 a follower",
+    "kill-all": "kill -9 all nodes",
+    "power-leader": "the leader's machine loses power",
+    "power-follower": "a follower's machine loses power",
+    "power-all": "all nodes' machines lose power",
+    "pause-leader": "the leader hangs",
+    "pause-follower": "a follower hangs",
+    "cut-off-leader": "the leader hears no other node",
+    "cut-off-follower": "a follower hears no other node",
+    "restart-leader": "the leader is restarted in order",
+    "wipe-follower": "a follower loses its disk",
+    "shift-clock": "the leader's clock is an hour ahead",
+    "transfer": "another node leads",
+    "drain": "the leader is drained for a moment",
+    "restart-clients": "kill -9 all programs",
+    "kill-program": "kill -9 a program, at any point where it waits",
+    "power-program": "a program's machine loses power",
+    "pause-program": "a program hangs, sometimes for longer than a lease",
+    "cut-off-program": "a program does not reach some nodes",
+}
+"""A summary of each fault, by name; the names are those of `cute drill` where it has the fault."""
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """Everything besides the seed that decides a run."""
+
+    scenario: str
+    """Absolute path of the file with `simulate`."""
+    faults: list[str]
+    seconds: float
+    """Virtual time during which faults begin."""
+
+
+class Verdict(StrEnum):
+    PASS = "PASS"  # noqa: S105  # no password
+    FAIL = "FAIL"
+    VACUOUS = "VACUOUS"
+    """Too little happened to prove anything."""
+    ERROR = "ERROR"
+    """The scenario cannot be simulated, whatever the seed."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of one seed."""
+
+    seed: int
+    verdict: Verdict
+    reason: str = ""
+    trace: str = ""
+    """A hash over every packet and every line of the history."""
+    history: list[str] = field(default_factory=list)
+    virtual_s: float = 0.0
+    faults: int = 0
+    records: int = 0
+    """Count of records that the programs appended."""
+    imported: list[str] = field(default_factory=list)
+    """Names of the modules that were imported meanwhile."""

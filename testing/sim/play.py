@@ -1,0 +1,173 @@
+"""Plays one seed of a scenario, in an interpreter that is thrown away afterwards."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import re
+import sys
+import traceback
+from collections import deque
+from collections.abc import Callable
+from importlib.util import module_from_spec, spec_from_file_location
+from random import Random
+from types import FrameType, ModuleType
+from typing import Final, NoReturn
+
+from .faults import Faults
+from .judge import Judge, failure_of, in_words
+from .nodes import Cluster
+from .plan import Outcome, Plan, Verdict
+from .programs import RESTART_S, is_own, own_line, own_modules
+from .scenario import Check, Sim
+from .system import tcp
+from .system.kernel import CannotWait, NotSimulated, Process, kernel
+
+LINES_MAX: Final = 20_000
+"""Lines of the history that are kept: the newest."""
+LINE_CHARS_MAX: Final = 1_000
+START_S: Final = 30.0
+"""Virtual time within which the cluster must serve, before any fault."""
+OVERTIME_S: Final = 600.0
+"""Virtual time after the faults at which checks that have not returned count as hanging."""
+STUCK_S: Final = 60
+"""Real time without a step after which the running code counts as stuck."""
+_ADDRESS: Final = re.compile(r"0x[0-9a-f]{8,}")
+
+
+class Play:
+    def __init__(self, plan: Plan, seed: int, report: Callable[[Outcome], NoReturn]) -> None:
+        """`report` is called with the outcome, by whichever thread comes to it, and exits."""
+        self.scenario_modules: dict[str, ModuleType] = {}
+        self._plan = plan
+        self._seed = seed
+        self._report = report
+        self._scratch = os.path.dirname(os.getcwd())
+        self._history: deque[str] = deque(maxlen=LINES_MAX)
+        self._cluster = Cluster(self._node_failed)
+        self._sim = Sim(self, plan, seed, self._cluster.urls)
+        self._faults = Faults(self._cluster, self._sim._programs, plan.faults, Random(seed))
+        self._checks = Process(tcp.add_machine("checks", "127.0.3.3"))
+        self._instant_checks: list[Check] = []
+        self._records = 0
+        self._steps_seen = -1
+
+    def run(self) -> NoReturn:
+        kernel.on_tell = self._tell
+        kernel.on_refusal = lambda refusal: self._refused(str(refusal))
+        os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
+        self._load()
+        scheduler = kernel.scheduler
+        for node in self._cluster.nodes:
+            scheduler.after(kernel.chance.uniform(0.0, 0.3), node.start)
+        while not self._cluster.is_whole():
+            if scheduler.now > START_S:
+                self._node_failed("the cluster did not start")
+            scheduler.run_until(scheduler.now + 0.1)
+        for program in self._sim._programs:
+            scheduler.after(kernel.chance.uniform(0.0, 0.5), program.start)
+        self._faults.begin(self._plan.seconds)
+        self._checks.spawn(self._judge)
+        end = scheduler.now + self._plan.seconds + OVERTIME_S
+        while scheduler.now < end:
+            scheduler.run_until(scheduler.now + 0.5)
+            self._records = max(self._records, self._cluster.records())  # streams may be deleted
+        self._end(Verdict.FAIL, "a check did not return")
+
+    def _load(self) -> None:
+        path, sim = self._plan.scenario, self._sim
+        name = os.path.splitext(os.path.basename(path))[0]
+        spec = spec_from_file_location(name, path)
+        if spec is None or spec.loader is None:
+            self._end(Verdict.ERROR, f"{path} is no Python file")
+        module = module_from_spec(spec)
+        sys.modules.setdefault(name, module)
+        try:
+            spec.loader.exec_module(module)
+            if not callable(getattr(module, "simulate", None)):
+                self._end(Verdict.ERROR, f"{path} has no function simulate(sim)")
+            if inspect.iscoroutinefunction(module.simulate):
+                self._end(Verdict.ERROR, "simulate(sim) is a plain def: give async ones to sim.run")
+            module.simulate(sim)
+        except (Exception, SystemExit) as error:
+            self._end(Verdict.ERROR, f"the scenario fails{own_line(error)}: {in_words(error)}")
+        if not sim._programs:
+            self._end(Verdict.ERROR, "the scenario has no program: call sim.run or sim.program")
+        if not sim._always and not sim._eventually:
+            self._end(Verdict.VACUOUS, "nothing is checked: call sim.eventually or sim.always")
+        self.scenario_modules = own_modules()
+        self._instant_checks = [
+            check for check in sim._always if not (check.takes_log or check.is_async)
+        ]
+
+    def _judge(self) -> None:
+        sim = self._sim
+        judge = Judge(self._cluster.urls, sim._programs, sim._always, sim._eventually)
+        try:
+            failure = judge.run(lambda: self._faults.have_ended)
+        except NotSimulated as refusal:
+            self._end(Verdict.ERROR, f"a check{own_line(refusal)}: {refusal}")
+        errors = "".join(
+            f"\n{each.name} keeps ending with {each.last_error}"
+            for each in sim._programs
+            if each.last_error_at > kernel.scheduler.now - 3 * RESTART_S
+        )
+        if failure is not None:
+            self._end(Verdict.FAIL, failure + errors)
+        if not max(self._records, self._cluster.records()):
+            self._end(Verdict.VACUOUS, "no program appended a record" + errors)
+        self._end(Verdict.PASS, "")
+
+    # ---- what programs and nodes report
+
+    def after_turn(self) -> None:
+        for check in self._instant_checks:
+            try:
+                if check.function() is False:
+                    self._end(Verdict.FAIL, failure_of(check, None))
+            except CannotWait:
+                pass  # as for a database that a program has locked: the judge can wait
+            except Exception as error:
+                self._end(Verdict.FAIL, failure_of(check, error))
+
+    def on_error(self, who: str, error: BaseException) -> None:
+        verdict = Verdict.ERROR if isinstance(error, NotSimulated) else Verdict.FAIL
+        self._end(verdict, f"{who}{own_line(error)}: {in_words(error)}")
+
+    def _node_failed(self, what: str) -> NoReturn:
+        self._end(Verdict.FAIL, f"a bug in Cute Logger, please report it: {what}")
+
+    def _refused(self, what: str, frame: FrameType | None = None) -> NoReturn:
+        places = [each for each in traceback.extract_stack(frame) if is_own(each.filename)]
+        at = f" at {os.path.basename(places[-1].filename)}:{places[-1].lineno}" if places else ""
+        self._end(Verdict.ERROR, f"{kernel.process.machine.name}{at}: {what}")
+
+    def look_for_progress(self, _: int, frame: FrameType | None) -> None:
+        """End the seed if no step was taken since the last call; a handler for a real timer."""
+        if self._steps_seen == kernel.scheduler.steps:
+            self._refused(
+                f"has not waited for {STUCK_S} s of real time, so nothing else can run: "
+                "sleep in loops, and do not block in C libraries",
+                frame,
+            )
+        self._steps_seen = kernel.scheduler.steps
+
+    def _tell(self, who: str, text: str) -> None:
+        text = text.replace(self._scratch, "…")[:LINE_CHARS_MAX]
+        # An address in a `repr` differs from run to run, and decides nothing.
+        kernel.trace.add(f"{who} {_ADDRESS.sub('', text)}")
+        self._history.append(f"{kernel.scheduler.now:8.3f}  {who:<10}  {text}")
+
+    def _end(self, verdict: Verdict, reason: str) -> NoReturn:
+        self._report(
+            Outcome(
+                self._seed,
+                verdict,
+                reason.replace(self._scratch, "…"),
+                kernel.trace.hexdigest(),
+                list(self._history),
+                kernel.scheduler.now,
+                self._faults.count,
+                max(self._records, self._cluster.records()),
+            )
+        )

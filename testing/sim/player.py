@@ -1,0 +1,116 @@
+"""A process that plays seeds: `python -m cute_logger.testing.sim.player PLAN`.
+
+It reads a seed from each line of stdin, and answers with an `Outcome` as a line of JSON. Each seed
+runs in a fork, so that it finds the interpreter as every other seed did and leaves nothing behind.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import os
+import signal
+import sys
+import tempfile
+import traceback
+import warnings
+from contextlib import suppress
+from dataclasses import asdict, replace
+from importlib import import_module
+from shutil import rmtree
+from typing import NoReturn
+
+from .plan import Outcome, Plan, Verdict
+from .system import chance
+from .system.install import install, refuse_the_rest
+
+_exit, _handle = os._exit, signal.signal  # the real ones
+
+
+def main() -> None:
+    plan, scratch = Plan(**json.loads(sys.argv[1])), sys.argv[2]
+    seeds, outcomes = sys.stdin, open(os.dup(1), "wb", buffering=0)  # noqa: SIM115  # until the end
+    errors = sys.stderr
+    os.dup2(2, 1)  # C code may print
+    _handle(signal.SIGINT, signal.SIG_DFL)
+    gc.disable()  # when it collects would depend on more than the seed
+    try:
+        _prepare(plan)
+        _warm_up(json.loads(_play_in_fork(plan, 0, scratch))["imported"])
+        for line in seeds:
+            outcomes.write(_play_in_fork(plan, int(line), scratch) + b"\n")
+    except Exception:
+        traceback.print_exc(file=errors)
+    _exit(0)  # the libraries' exit hooks expect a real system
+
+
+def _prepare(plan: Plan) -> None:
+    install()
+    chance.reseed(0)
+    from . import calls
+
+    calls.install()
+    from ...node.cli.node_command import quick_imports
+
+    with quick_imports():
+        from . import nodes, play  # noqa: F401
+    gc.disable()
+    nodes.install()
+    sys.path.insert(0, os.path.dirname(plan.scenario))
+    warnings.simplefilter("ignore", ResourceWarning)
+
+
+def _warm_up(imported: list[str]) -> None:
+    """Import the libraries that seed 0 needed; importing them takes longer than a seed."""
+    from importlib.util import find_spec
+
+    from .programs import is_own
+
+    for name in imported:
+        with suppress(Exception):  # then the seeds meet it, too
+            package = find_spec(name.partition(".")[0])
+            if package is not None and package.has_location and not is_own(package.origin):
+                import_module(name)
+
+
+def _play_in_fork(plan: Plan, seed: int, scratch: str) -> bytes:
+    """Return the seed's outcome as JSON."""
+    os.makedirs(f"{scratch}/files")
+    reading, writing = os.pipe()
+    child = os.fork()
+    if not child:
+        _play(plan, seed, scratch, writing)
+    os.close(writing)
+    with open(reading, "rb") as pipe:
+        answer = pipe.read()
+    status = os.waitstatus_to_exitcode(os.waitpid(child, 0)[1])
+    rmtree(scratch, ignore_errors=True)
+    crash = Outcome(seed, Verdict.ERROR, f"the interpreter ended with status {status}")
+    return answer or json.dumps(asdict(crash)).encode()
+
+
+def _play(plan: Plan, seed: int, scratch: str, answer: int) -> NoReturn:
+    from .play import STUCK_S, Play
+
+    imported: list[str] = []
+
+    def report(outcome: Outcome) -> NoReturn:
+        with open(answer, "w", encoding="ascii") as pipe:
+            pipe.write(json.dumps(asdict(replace(outcome, imported=imported))))
+        _exit(0)
+
+    try:
+        os.chdir(f"{scratch}/files")
+        tempfile.tempdir = os.getcwd()
+        chance.reseed(seed)
+        refuse_the_rest(imported)
+        play = Play(plan, seed, report)
+        _handle(signal.SIGALRM, play.look_for_progress)
+        signal.setitimer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
+        play.run()
+    except BaseException:
+        report(Outcome(seed, Verdict.ERROR, f"the simulator failed:\n{traceback.format_exc()}"))
+
+
+if __name__ == "__main__":
+    main()

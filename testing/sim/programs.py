@@ -1,0 +1,223 @@
+"""A user's programs: each has its own machine, and is started again when it dies."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import os
+import sys
+import sysconfig
+import traceback
+from collections.abc import Callable, Iterator
+from functools import cache
+from types import FrameType, ModuleType
+from typing import Any, Final, Protocol
+
+from ...client import sync_client
+from ...client.producer import producer
+from .calls import under_way
+from .system import tcp
+from .system.kernel import Fiber, NotSimulated, Process, kernel
+from .system.process_state import run_exit_hooks
+
+RESTART_S: Final = 1.0
+"""Time after which a program that ended with an error is started again."""
+_PACKAGE: Final = os.path.dirname(os.path.dirname(sync_client.__file__))
+_PARTS: Final = ("__init__", "client", "common", "node", "replication", "storage", "testing")
+"""This package's code; installed in place, its folder holds examples and tests too."""
+_LIBRARIES: Final = (
+    *(sysconfig.get_path(name) for name in ("stdlib", "platstdlib", "purelib", "platlib")),
+    *(os.path.join(_PACKAGE, part) for part in _PARTS),
+    "<",
+)
+
+
+@cache
+def is_own(path: str | None) -> bool:
+    """Return whether a file is the user's: not Python's, a library's or this package's."""
+    return path is not None and not path.startswith(_LIBRARIES) and "site-packages" not in path
+
+
+def own_modules() -> dict[str, ModuleType]:
+    return {
+        name: module
+        for name, module in sys.modules.items()
+        if type(module) is ModuleType and is_own(vars(module).get("__file__"))
+    }
+
+
+def own_line(error: BaseException) -> str:
+    """Return the innermost line of the user's in the traceback, as ` at FILE:LINE`."""
+    places = [each for each in traceback.extract_tb(error.__traceback__) if is_own(each.filename)]
+    return f" at {os.path.basename(places[-1].filename)}:{places[-1].lineno}" if places else ""
+
+
+class Observer(Protocol):
+    """The seed's view of its programs."""
+
+    scenario_modules: dict[str, ModuleType]
+    """The user's modules that are loaded while no program runs."""
+
+    def after_turn(self) -> None: ...
+    def on_error(self, who: str, error: BaseException) -> None: ...
+
+
+class Program:
+    """One copy of a program, across the lives of its process."""
+
+    def __init__(
+        self,
+        observer: Observer,
+        name: str,
+        number: int,
+        main: Callable[[], object],
+        *,
+        argv: list[str] | None,
+        crashes: bool,
+    ) -> None:
+        """`argv` is None for a function of the scenario, which shares the scenario's modules."""
+        self.observer = observer
+        self.name = name
+        self.machine = tcp.add_machine(name, f"127.0.2.{number}")
+        self.main = main
+        self.argv = argv
+        self.crashes = crashes
+        """False if no fault may kill or pause it."""
+        self.process: ProgramProcess | None = None
+        self.is_done = False
+        self.last_error = ""
+        """The newest error that ended a life."""
+        self.last_error_at = -math.inf
+        self._lives = 0
+
+    def start(self) -> None:
+        if self.process is None and not self.is_done:
+            self._lives += 1
+            self.machine.has_power = True
+            kernel.tell("starts again" if self._lives > 1 else "starts", self.name)
+            self.process = ProgramProcess(self)
+            self.process.spawn(self.process.run)
+
+    def kill(self, fault: str, *, power: bool = False) -> None:
+        """End the process because of `fault`, and start another one soon."""
+        process, self.process = self.process, None
+        if process is not None:
+            what = "loses power" if power else "is killed"
+            kernel.tell(f"{fault}: {self.name} {what}{process.whereabouts()}", "FAULT")
+            process.end(power=power)
+            kernel.scheduler.after(kernel.chance.choice((0.1, 0.5, 2.0)), self.start)
+
+
+class ProgramProcess(Process):
+    def __init__(self, program: Program) -> None:
+        super().__init__(program.machine)
+        self.program = program
+        self._doom: Callable[[], None] | None = None
+        self._effects_left = self._turns_left = 0
+        shared = program.observer.scenario_modules
+        self._modules = {"__main__": sys.modules["__main__"], **({} if program.argv else shared)}
+        self._argv = list(program.argv or [program.name])
+        self._producing: set[sync_client.Client] = set()
+
+    def doom(self, strike: Callable[[], None] | None, effects: int = 0, turns: int = 0) -> None:
+        """Call `strike` after so many effects and then so many turns; None calls it off."""
+        self._doom, self._effects_left, self._turns_left = strike, effects, turns
+
+    def run(self) -> None:
+        status = 0
+        for step in (self.program.main, _leave):
+            try:
+                step()
+            except SystemExit as leaving:
+                if isinstance(leaving.code, str):
+                    kernel.tell(leaving.code)
+                status = int(bool(leaving.code))
+            except BaseException as error:
+                self.program.last_error = f"{type(error).__name__}{own_line(error)}: {error}"
+                self.program.last_error_at = kernel.scheduler.now
+                kernel.tell(f"raises {self.program.last_error}")
+                if isinstance(error, AssertionError | NotSimulated):
+                    self.program.observer.on_error(self.program.name, error)
+                status = 1
+        self.exit(status)
+
+    def on_exit(self, status: int) -> None:
+        program = self.program
+        program.process, program.is_done = None, not status
+        if status:
+            kernel.scheduler.after(RESTART_S, program.start)
+        else:
+            kernel.tell("ends")
+
+    def on_output(self, line: str) -> None:
+        kernel.tell(line)
+        self.on_effect()
+
+    def on_effect(self) -> None:
+        self._effects_left -= 1
+
+    def take_turn(self, fiber: Fiber) -> None:
+        if self._doom is not None and self._effects_left <= 0:
+            self._turns_left -= 1
+            if self._turns_left < 0:
+                strike, self._doom = self._doom, None
+                strike()
+                fiber.wake()  # if it was only paused
+                return
+        observer, modules = self.program.observer, sys.modules
+        shared, main = observer.scenario_modules, modules["__main__"]
+        for name in shared:
+            del modules[name]
+        modules.update(self._modules)
+        count, argv, sys.argv = len(modules), sys.argv, self._argv
+        sync_client._producing = self._producing
+        super().take_turn(fiber)
+        self._argv, sys.argv = sys.argv, argv
+        names = self._modules if len(modules) == count else {"__main__", *own_modules()}
+        self._modules = {name: modules.pop(name) for name in names}
+        modules.update(shared, __main__=main)
+        observer.after_turn()
+
+    def whereabouts(self) -> str:
+        """Return the user's lines at which the threads and tasks wait, and a call under way."""
+        places = dict.fromkeys(
+            f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
+            for fiber in self.fibers
+            for frame in _waiting_frames(fiber)
+        )
+        at = f" at {', '.join(list(places)[:4])}" if places else ""
+        calls = under_way.get(self.pid)
+        return at + (f", during {calls[0]}" if calls else "")
+
+
+def _leave() -> None:
+    """Run the exit hooks: the program's, and those that the client registered at its import."""
+    run_exit_hooks()
+    sync_client._send_the_rest()
+    producer._log_unclosed()
+
+
+def _waiting_frames(fiber: Fiber) -> Iterator[FrameType]:
+    """Yield the user's innermost frame of a thread, or of each task if the thread runs a loop."""
+    frame = fiber.gr_frame
+    while frame is not None and not is_own(frame.f_code.co_filename):
+        if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:
+            for task in asyncio.all_tasks(frame.f_locals["self"]):
+                yield from [*_own_frames(task.get_coro())][-1:]
+            return
+        frame = frame.f_back
+    if frame is not None:
+        yield frame
+
+
+def _own_frames(coroutine: Any) -> Iterator[FrameType]:
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        if is_own(frame.f_code.co_filename):
+            yield frame
+        coroutine = coroutine.cr_await
+
+
+def call(function: Callable[..., object], *args: object) -> object:
+    """Call `function`; if it is an `async def`, on a new event loop."""
+    result = function(*args)
+    return asyncio.run(result) if asyncio.iscoroutine(result) else result

@@ -1,0 +1,162 @@
+"""The replacements for clocks, random numbers, process ids and the hashes of objects."""
+
+from __future__ import annotations
+
+import builtins
+import ctypes
+import datetime
+import gc
+import os
+import random
+import sys
+import threading
+import time
+import uuid
+import weakref
+from abc import ABC
+from collections.abc import Callable, Iterator
+from typing import Any, Final, Generic, get_origin
+
+from .kernel import kernel
+
+WALL_START_S: Final = 1_800_000_000
+"""The wall clock at virtual time 0: 2027-01-15 08:00:00 UTC."""
+
+_entropy: Final = random.Random(0)
+_seed: Final = random.Random.seed
+_build_class: Final = builtins.__build_class__
+_numbers: Final[dict[int, tuple[int, object]]] = {}
+"""The hash of each living `Numbered` object that was asked for one, and a reference, by id."""
+
+
+def reseed(seed: int) -> None:
+    kernel.chance.seed(f"kernel {seed}")
+    _entropy.seed(f"entropy {seed}")
+    random.seed(f"programs {seed}")
+
+
+def monotonic() -> float:
+    process = kernel.process
+    return process.machine.uptime_s + process.now()
+
+
+def wall() -> float:
+    process = kernel.process
+    return WALL_START_S + process.machine.wall_shift_s + process.now()
+
+
+def _clock(which: int) -> float:
+    return wall() if which == time.CLOCK_REALTIME else monotonic()
+
+
+def _in_ns(clock: Callable[..., float]) -> Callable[..., int]:
+    return lambda *args: int(clock(*args) * 1e9)
+
+
+class _Builtin:
+    """A function that does not become a method when a class keeps it, like the one it replaces."""
+
+    def __init__(self, function: Callable[..., object]) -> None:
+        self._function = function
+
+    def __call__(self, *args: Any) -> object:
+        return self._function(*args)
+
+
+def _install_clocks() -> None:
+    clocks: dict[str, Callable[..., Any]] = {"time": wall, "clock_gettime": _clock}
+    clocks |= dict.fromkeys(("monotonic", "perf_counter", "process_time", "thread_time"), monotonic)
+    clocks |= {f"{name}_ns": _in_ns(clock) for name, clock in clocks.items()}
+    for name in ("gmtime", "localtime", "ctime"):
+        real = getattr(time, name)
+        clocks[name] = lambda at=None, real=real: real(wall() if at is None else at)
+    strftime, asctime = time.strftime, time.asctime
+    clocks["strftime"] = lambda form, at=None: strftime(form, at or time.localtime())
+    clocks["asctime"] = lambda at=None: asctime(at or time.localtime())
+    clocks["sleep"] = kernel.sleep
+    vars(time).update({name: _Builtin(clock) for name, clock in clocks.items()})
+    utc = datetime.UTC
+    _change_builtin(
+        datetime.datetime,
+        now=lambda cls, tz=None: cls.fromtimestamp(wall(), tz),
+        utcnow=lambda cls: cls.fromtimestamp(wall(), utc).replace(tzinfo=None),
+    )
+    _change_builtin(datetime.date, today=lambda cls: cls.fromtimestamp(wall()))
+
+
+def _change_builtin(kind: type, **methods: Callable[..., object]) -> None:
+    """Replace class methods of a C type. A subclass would not do: C libraries want the type."""
+    (attributes,) = gc.get_referents(vars(kind))
+    attributes.update({name: classmethod(method) for name, method in methods.items()})
+    ctypes.pythonapi.PyType_Modified(ctypes.py_object(kind))
+
+
+def _seed_anew(self: random.Random, a: Any = None, version: int = 2) -> None:
+    _seed(self, _entropy.getrandbits(128) if a is None else a, version)
+
+
+class Numbered:
+    """A base class whose instances hash by a serial number instead of their address.
+
+    Addresses differ from run to run, and with them the order of a set of tasks or connections.
+    """
+
+    __slots__ = ()
+
+    def __hash__(self) -> int:
+        if id(self) not in _numbers:
+            inherited = super().__hash__
+            if getattr(inherited, "__objclass__", None) is not object:  # a mixin before `str`
+                return inherited()
+        return _number_of(self)
+
+
+def _number_of(thing: object) -> int:
+    key = id(thing)
+    if key not in _numbers:
+        try:
+            reference: object = weakref.ref(thing, lambda _: _numbers.pop(key))
+        except TypeError:
+            reference = thing  # it must live on, or another object would get its id
+        _numbers[key] = kernel.number(), reference
+    return _numbers[key][0]
+
+
+class WeakSet(weakref.WeakSet[Any]):
+    """A weak set in a steady order, also of C objects: asyncio keeps its generators in one."""
+
+    def add(self, item: object) -> None:
+        _number_of(item)
+        super().add(item)
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(sorted(super().__iter__(), key=_number_of))
+
+
+def _build_numbered(body: Any, name: str, /, *bases: Any, **options: Any) -> Any:
+    """Carry out a `class` statement; a class that begins a hierarchy derives from `Numbered`.
+
+    A `__hash__` in the class itself would keep `dataclass` from adding its own.
+    """
+    if not options and all(each in (object, ABC) or get_origin(each) is Generic for each in bases):
+        bases = (*(each for each in bases if each is not object), Numbered)
+    built = _build_class(body, name, *bases, **options)
+    if getattr(built, "__dict__", {}).get("__hash__") is object.__hash__:
+        built.__hash__ = _number_of
+    elif name == "BrokerMetadata" and sys.version_info < (3, 12):
+        # aiokafka keeps these in sets, and their rack is None, which hashes by its address.
+        built.__hash__ = lambda broker: hash(broker[0])
+    return built
+
+
+def install() -> None:
+    _install_clocks()
+    urandom = _Builtin(_entropy.randbytes)
+    vars(os).update(urandom=urandom, getpid=lambda: kernel.process.pid)
+    random.Random.seed = _seed_anew  # type: ignore[method-assign]
+    vars(random).update(_urandom=urandom, seed=vars(random)["_inst"].seed)
+    vars(uuid).update(_generate_time_safe=None, _node=0x02_00_00_00_00_01)
+    threading.Thread.__hash__ = _number_of  # type: ignore[method-assign,assignment]
+    vars(weakref).update(WeakSet=WeakSet)
+    os.environ["AIOKAFKA_NO_EXTENSIONS"] = "1"  # they read the real clock
+    vars(builtins).update(__build_class__=_build_numbered)

@@ -1,0 +1,78 @@
+"""Replaces the operating system in this interpreter, and refuses what has no replacement."""
+
+from __future__ import annotations
+
+import _thread
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from .kernel import NotSimulated, kernel
+
+_PROCESSES = "subprocesses are not simulated: start each program with sim.program or sim.run"
+REFUSED_EVENTS: Final = {
+    "socket.__new__": "a real socket is not simulated: use socket.socket or asyncio",
+    **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"), _PROCESSES),
+    **dict.fromkeys(("os.fork", "os.forkpty"), _PROCESSES),
+}
+"""Python's audit events that end a seed, each with what to do instead."""
+_DATABASE = "keep the table in sqlite3, or in a dict of the scenario"
+REFUSED_LIBRARIES: Final = {
+    "confluent_kafka": "use aiokafka or kafka-python",
+    "grpc": "put a stand-in in its place",
+    "MySQLdb": _DATABASE,
+    "psycopg": _DATABASE,
+    "psycopg2": _DATABASE,
+    "pycurl": "use httpx, requests or aiohttp",
+    "uvloop": "use asyncio's own event loop",
+    "zmq": "put a stand-in in its place",
+}
+"""Libraries whose C code opens sockets, which Python never sees."""
+
+
+class LibraryNotSimulated(NotSimulated, ImportError):
+    """An ImportError too, so that a library that is optional counts as missing."""
+
+
+class _Refuser:
+    @staticmethod
+    def find_spec(name: str, *_: object) -> None:
+        if name in REFUSED_LIBRARIES:
+            raise LibraryNotSimulated(f"{name} opens real sockets: {REFUSED_LIBRARIES[name]}")
+
+
+def _refusing(what: str) -> Callable[..., None]:
+    return lambda *_, **__: kernel.refuse(what)
+
+
+def install() -> None:
+    """Put the simulated system in place. Call it first: modules keep what they import by name."""
+    assert "asyncio" not in sys.modules, "asyncio was imported before the simulator"
+    # The C versions keep their state for each real thread, and block it.
+    vars(sys)["modules"].update(_asyncio=None, _queue=None)
+    from . import threads
+
+    threads.install()  # before `logging` and `sqlite3` make their locks
+    from . import chance, databases, polling, process_state, sockets
+
+    for part in (sockets, polling, chance, databases, process_state):
+        part.install()
+    import ssl
+
+    for name in ("wrap_socket", "wrap_bio"):
+        setattr(ssl.SSLContext, name, _refusing("TLS is not simulated: use http://, and no `ca`"))
+    for name in ("start_new", "start_new_thread", "start_joinable_thread"):
+        setattr(_thread, name, _refusing("a real thread is not simulated: use threading.Thread"))
+    sys.meta_path.insert(0, _Refuser)
+
+
+def refuse_the_rest(imported: list[str]) -> None:
+    """Refuse real sockets and processes from now on; note imports in `imported`."""
+
+    def audit(event: str, args: tuple[Any, ...]) -> None:
+        if event in REFUSED_EVENTS:
+            kernel.refuse(REFUSED_EVENTS[event])
+        elif event == "import":
+            imported.append(args[0])
+
+    sys.addaudithook(audit)

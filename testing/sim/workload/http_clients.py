@@ -1,0 +1,82 @@
+"""A writer and a reader that speak plain HTTP to any node, as programs in other languages do."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import random
+from contextlib import suppress
+from typing import Final
+
+from aiohttp import ClientError, ClientSession, ClientTimeout
+
+from .ledger import EVENTS, Ledger, Reader
+
+TIMEOUT: Final = ClientTimeout(sock_connect=1, sock_read=5)
+RETRY_S: Final = 0.2
+
+
+def _records_url(ledger: Ledger) -> str:
+    return f"{random.choice(ledger.urls)}/v1/streams/{EVENTS}/records"
+
+
+async def post(ledger: Ledger) -> None:
+    """Append with and without an Idempotency-Key, and read from other nodes what must be there."""
+    async with ClientSession(timeout=TIMEOUT) as http:
+        async for _ in ledger.turns():
+            value, end = ledger.new_value(), ledger.end
+            headers = random.choice(({}, {"Idempotency-Key": value.decode()}))
+            body, is_refused = {"records": [{"value": value.decode()}]}, True
+            for _ in range(10 if headers else 1):
+                try:
+                    async with http.post(_records_url(ledger), json=body, headers=headers) as got:
+                        answer = await got.json()
+                except (ClientError, TimeoutError):
+                    is_refused = False
+                else:
+                    is_refused &= answer.get("side_effect") == "none"
+                    if got.ok:
+                        ledger.appended(answer["first_offset"], value, end)
+                        await _read(ledger, http, {"after": answer["index"]}, answer["last_offset"])
+                        break
+                    assert answer["retryable"] or answer["side_effect"] == "maybe", answer
+                await asyncio.sleep(RETRY_S)
+            if is_refused:
+                ledger.refused(value)
+            await _read(ledger, http, {"consistency": "linearizable"}, ledger.end - 1)
+
+
+async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offset: int) -> None:
+    """Check that a read with `query` shows `offset`, if it is answered."""
+    with suppress(ClientError, TimeoutError):
+        async with http.get(_records_url(ledger), params={**query, "offset": -3}) as got:
+            page = await got.json()
+        if got.ok:
+            assert page["high_watermark"] > offset, f"a read with {query} lacks offset {offset}"
+            for record in page["records"]:
+                ledger.placed(record["offset"], record["value"].encode())
+
+
+class Browser(Reader):
+    """A subscriber to server-sent events that resumes with Last-Event-ID."""
+
+    async def run(self) -> None:
+        async with ClientSession(timeout=TIMEOUT) as http:
+            while True:
+                with suppress(ClientError, TimeoutError):
+                    await self._listen(http)
+                await asyncio.sleep(RETRY_S)
+
+    async def _listen(self, http: ClientSession) -> None:
+        headers = {"Accept": "text/event-stream"}
+        if self.next_offset:
+            headers["Last-Event-ID"] = str(self.next_offset - 1)
+        async with http.get(_records_url(self._ledger), headers=headers) as events:
+            kind = b""
+            async for line in events.content:
+                name, _, text = line.partition(b":")
+                if name == b"event":
+                    kind = text.strip()
+                elif name == b"data" and kind == b"record":
+                    record = json.loads(text)
+                    self.got(record["offset"], record["value"].encode())

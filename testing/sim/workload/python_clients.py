@@ -1,0 +1,137 @@
+"""Writers and readers that use the Python client."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import Counter
+from typing import Final
+
+from ....client.answers.groups import TxAppend
+from ....client.async_client import AsyncClient
+from ....client.errors import OutcomeUnknown, Refused
+from ....client.sync_client import Client
+from .ledger import EVENTS, Ledger, Reader, values_of
+
+COPIES: Final = "copies"
+DEAD_LETTERS: Final = "dead"
+POISON: Final = b"v7"
+"""The job that crashes every worker that begins it."""
+ATTEMPTS: Final = 3
+
+
+async def append(ledger: Ledger) -> None:
+    """Append single records in each way, and read each back at once."""
+    async with AsyncClient(ledger.urls) as log:
+        async for _ in ledger.turns():
+            value, end = ledger.new_value(), ledger.end
+            key = random.choice((None, None, value.decode()))
+            if_offset = random.choice((None, None, end))
+            timeout = random.choice((1.0, 30.0))
+            try:
+                receipt = await log.produce(
+                    EVENTS, value, idempotency_key=key, if_offset=if_offset, timeout=timeout
+                )
+            except Refused:
+                ledger.refused(value)
+            except OutcomeUnknown:
+                pass
+            else:
+                ledger.appended(receipt.first_offset, value, end)
+                assert if_offset in (None, receipt.first_offset), f"{receipt} despite its condition"
+                own = await log.read(EVENTS, offset=receipt.first_offset, limit=1)
+                assert own, f"a session does not see its own {value!r}"
+                ledger.placed(own[0].offset, own[0].value)
+
+
+async def send(ledger: Ledger) -> None:
+    """Send bursts of small batches through a producer, several of them in flight."""
+    async with AsyncClient(ledger.urls) as log, log.producer(EVENTS, linger_ms=0) as producer:
+        async for _ in ledger.turns():
+            futures, end = {}, ledger.end
+            for _ in range(random.randint(1, 4)):
+                value = ledger.new_value()
+                futures[value] = await producer.send(value)
+                await asyncio.sleep(0.001)
+            for value, future in futures.items():
+                try:
+                    offset = await future
+                except Refused:
+                    ledger.refused(value)
+                except OutcomeUnknown:
+                    pass
+                else:
+                    ledger.appended(offset, value, end)
+                    end = offset + 1
+
+
+class Subscriber(Reader):
+    """A blocking `tail` that is given one node, and has to find the others."""
+
+    def run(self) -> None:
+        with Client(random.choice(self._ledger.urls)) as log:
+            for record in log.tail(EVENTS, self.next_offset):
+                self.got(record.offset, record.value)
+
+
+class Consumers(Reader):
+    """A group that gets each record at least once, and none again that it has committed."""
+
+    async def run(self) -> None:
+        async with AsyncClient(self._ledger.urls) as log:
+            committed = await log.committed_offset(self._name, EVENTS) or 0
+            async with log.consume(EVENTS, group=self._name) as records:
+                async for record in records:
+                    assert (record.offset or 0) >= committed, f"the group went back to {record}"
+                    await asyncio.sleep(random.expovariate(1 / 0.05))
+                    self.got(record.offset, record.value, may_repeat=True)
+
+
+class Copiers(Reader):
+    """A group that copies each record to another stream, exactly once."""
+
+    async def run(self) -> None:
+        async with (
+            AsyncClient(self._ledger.urls) as log,
+            log.consume(EVENTS, group=self._name) as records,
+        ):
+            async for record in records:
+                await records.transact([TxAppend(COPIES, record.value or b"")])
+
+    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
+        copies = await values_of(log, COPIES)
+        assert copies == values, f"the copies are {copies}, of {values}"
+
+
+class Workers(Reader):
+    """A group that shares the records as jobs, of which one crashes its worker."""
+
+    def __init__(self, ledger: Ledger, name: str) -> None:
+        super().__init__(ledger, name)
+        self._begun: Counter[bytes | None] = Counter()
+        self._done: set[bytes | None] = set()
+
+    async def run(self) -> None:
+        async with (
+            AsyncClient(self._ledger.urls) as log,
+            log.work(
+                EVENTS, group=self._name, attempts=ATTEMPTS, dead_letters=DEAD_LETTERS, ttl=3
+            ) as jobs,
+        ):
+            async for job in jobs:
+                self._ledger.placed(job.record.offset, job.record.value)
+                async with job:
+                    self._begun[job.record.value] += 1
+                    await asyncio.sleep(random.expovariate(1 / 0.05))
+                    if job.record.value == POISON:
+                        os._exit(1)
+                    self._done.add(job.record.value)
+
+    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
+        dead = await values_of(log, DEAD_LETTERS)
+        assert len(dead) == len(set(dead)), f"a dead letter is there twice: {dead}"
+        innocent = [value for value in dead if not self._begun[value]]
+        assert not innocent, f"dead letters that no worker began: {innocent}"
+        missing = set(values) - self._done - set(dead)
+        assert not missing, f"jobs that are neither done nor dead letters: {missing}"

@@ -1,0 +1,142 @@
+"""The guide's programs fail as it says and pass once cured; the recipes run as they are printed."""
+
+from __future__ import annotations
+
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from cute_logger.testing.sim.plan import Verdict
+from support.command import cute_here
+from support.extent import extent, sampled
+from support.scenarios import assert_pass, play, said
+
+DOCS = Path(__file__).parents[2] / "docs"
+GUIDE = (DOCS / "simulation.md").read_text()
+EXAMPLES = {
+    "sim_shop.py": "charged twice",
+    "sim_workers.py": "in line 48 returned False",
+    "sim_count.py": "counted of",
+}
+"""Words of each example's failure."""
+
+
+def blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def write_examples(folder: Path, *, cured: bool) -> None:
+    for program in blocks(GUIDE, "python"):
+        text = program
+        for cure in blocks(GUIDE, "diff") if cured else ():
+            lines = cure.splitlines(keepends=True)
+            old, new = ("".join(each[1:] for each in lines if each[0] != no) for no in "+-")
+            text = text.replace(old, new)
+        (folder / program.split()[1]).write_text(text)
+
+
+@pytest.mark.parametrize("name", sampled(EXAMPLES, ["sim_shop.py"]))
+@pytest.mark.timeout(3600)
+def test_an_example_fails_within_30_seeds_and_passes_once_cured(tmp_path: Path, name: str) -> None:
+    if name == "sim_workers.py":
+        pytest.importorskip("httpx")
+    write_examples(tmp_path, cured=False)
+    found = play(tmp_path / name, range(30))[-1]
+    assert found.verdict is Verdict.FAIL, found.reason
+    assert EXAMPLES[name] in found.reason
+    write_examples(tmp_path, cured=True)
+    assert_pass(play(tmp_path / name, extent([found.seed], range(300))))
+
+
+async def test_a_failure_ends_with_the_command_that_plays_it_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write_examples(tmp_path, cured=False)
+    monkeypatch.chdir(tmp_path)
+    found = await cute_here(
+        "sim", "--app", "sim_shop.py", "--faults", "kill-program", "--jobs", "1"
+    )
+    *history, _, _, reason, command = found.stdout.decode().splitlines()
+    assert found.code == 1
+    assert re.fullmatch(
+        r"FAIL in seed \d+: nobody_pays_twice at .*: charged twice: order-\d+", reason
+    )
+    assert any(
+        re.search(r"kill-program: billing-. is killed at sim_shop.py:\d+", x) for x in history
+    )
+
+    again = await cute_here(*shlex.split(command)[1:], "--json")
+    assert again.code == 1
+    assert json.loads(again.stdout)["history"][-len(history) :] == history
+
+
+async def test_a_seed_that_depends_on_the_real_world_is_no_pass(tmp_path: Path) -> None:
+    scenario = tmp_path / "sim_counter.py"
+    scenario.write_text(f"""
+from cute_logger import Client
+
+def count(urls):
+    with open({str(tmp_path / "plays")!r}, "a") as plays, Client(urls) as log:
+        log.create_stream("plays")
+        log.produce("plays", f"play {{plays.write('.') + plays.tell()}}")
+
+def simulate(sim):
+    sim.run("counter", count, sim.urls)
+    sim.eventually(lambda: True)
+""")
+    options = ("--seeds", "2", "--jobs", "1", "--faults", "none", "--for", "1s")
+    done = await cute_here("sim", "--app", str(scenario), *options)
+    assert done.code == 2
+    assert "two plays of this seed differ" in done.stdout.decode()
+    assert "produce('plays', 'play " in done.stdout.decode().splitlines()[-2]
+
+
+RECIPES = """
+import http.client, sqlite3, time
+
+def browse(host, port, seen):
+    time.sleep(2)
+    browser = http.client.HTTPConnection(host, port)
+    browser.request("GET", "/orders")
+    for line in browser.getresponse():
+        if line.startswith(b"data: two apples"):
+            seen.add(host)
+            return
+    raise ConnectionError("the answer has ended")
+
+def simulate(sim):
+    seen = set()
+    sim.program("shop", "recipe0.py", crashes=False)
+    sim.program("outbox", "recipe1.py")
+    sim.program("customers", "recipe2.py")
+    sim.program("fastapi", "-m", "uvicorn", "recipe4:app", "--host", "0.0.0.0")
+    sim.program("aiohttp", "recipe5.py")
+    sim.program("audit", "recipe6.py")
+    sim.program("traces", "recipe7.py")
+    sim.run("browser1", browse, "fastapi", 8000, seen)
+    sim.run("browser2", browse, "aiohttp", 8080, seen)
+    sim.eventually(lambda: len(seen) == 2)
+
+    def each_order_is_counted(log):
+        query = "SELECT sum(orders) FROM customers"
+        counted = sqlite3.connect("customers.db").execute(query).fetchone()[0]
+        orders = log.read("orders")
+        assert counted == len(orders)
+        assert [order.key for order in orders].count(b"alice") == 1
+
+    sim.eventually(each_order_is_counted)
+"""
+
+
+@pytest.mark.beyond_sample
+def test_the_recipes_run_unchanged(tmp_path: Path) -> None:
+    for number, recipe in enumerate(blocks((DOCS / "recipes.md").read_text(), "python")):
+        (tmp_path / f"recipe{number}.py").write_text(recipe)
+    (tmp_path / "sim_recipes.py").write_text(RECIPES)
+    outcomes = play(tmp_path / "sim_recipes.py", range(3))
+    assert_pass(outcomes)
+    assert any("refund" in line for line in said(outcomes[0], "audit"))
+    assert any(line.startswith("a mail about") for line in said(outcomes[0], "traces"))

@@ -1,0 +1,42 @@
+"""Scenarios for `cute sim --app`, played from tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import closing
+from pathlib import Path
+
+from cute_logger.testing.sim.campaign import played
+from cute_logger.testing.sim.plan import FAULTS, Outcome, Plan, Verdict
+
+
+def play(
+    scenario: Path, seeds: Iterable[int], faults: Sequence[str] = tuple(FAULTS), seconds: float = 15
+) -> list[Outcome]:
+    """Return the outcomes of the seeds, up to and including the first that does not pass."""
+    outcomes = []
+    with closing(played(Plan(str(scenario), list(faults), seconds), seeds, 1)) as each:
+        for outcome in each:
+            outcomes.append(outcome)
+            if outcome.verdict is not Verdict.PASS:
+                break
+    return outcomes
+
+
+def play_cases(scenario: Path, names: Sequence[str]) -> dict[str, Outcome]:
+    """Play a scenario that picks its case by the seed, without faults; return outcomes by name."""
+    outcomes = played(Plan(str(scenario), [], 1.0), range(len(names)), 1)
+    return dict(zip(names, outcomes, strict=True))
+
+
+def said(outcome: Outcome, who: str) -> list[str]:
+    """Return the lines of the history in the name of `who`, without time and name."""
+    lines = [line.split(maxsplit=2) for line in outcome.history]
+    return [line[-1] for line in lines if line[1] == who]
+
+
+def assert_pass(outcomes: Sequence[Outcome]) -> None:
+    last = outcomes[-1]
+    assert last.verdict is Verdict.PASS, "\n".join(
+        [*last.history[-80:], f"seed {last.seed}: {last.reason}"]
+    )
