@@ -19,7 +19,7 @@ from ...node.setting_values import Number
 from ...replication.sim.modes import MODES
 from ...replication.sim.runner import Result, simulate
 from .app_seeds import play_seeds, report
-from .plan import FAULTS, Plan
+from .plan import FAULTS, USUAL_FAULTS, Plan
 
 FAILURES_SHOWN = 20
 PROGRESS_SEEDS = 500
@@ -159,12 +159,11 @@ def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
         seconds = PERIOD_MS(period or PERIOD) / 1000
     except ValueError as error:
         raise click.UsageError(f"--for: {error}") from error
-    names = [name.strip() for name in (faults or "all").split(",")]
-    if names in (["all"], ["none"]):
-        names = list(FAULTS) if names == ["all"] else []
-    for name in names:
-        if name not in FAULTS:
-            raise click.UsageError(f"--faults: {name!r} is none of {', '.join(FAULTS)}")
+    names = []
+    for name in map(str.strip, (faults or "all").split(",")):
+        if name not in ("all", "none", *FAULTS):
+            raise click.UsageError(f"--faults: {name!r} is none of all, none, {', '.join(FAULTS)}")
+        names += {"all": USUAL_FAULTS, "none": []}.get(name, [name])
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 

@@ -16,6 +16,7 @@ from typing import Final
 from ...client.async_client import AsyncClient
 from ...client.errors import CuteError
 from .nodes import Cluster, Node
+from .plan import REPLACEMENTS
 from .programs import Program
 from .system import tcp
 from .system.kernel import Machine, Process, kernel
@@ -29,6 +30,9 @@ LONG_PAUSE_S: Final = 20.0
 AIM_S: Final = 0.006
 """Longest time from the start of an fsync to a fault that is aimed at it."""
 CLOCK_SHIFT_S: Final = 3600
+REPLACEMENT_S: Final = 3.0
+"""Greatest age of a backup that is restored."""
+DOWNTIME_S: Final = 1.0
 
 
 class Faults:
@@ -54,7 +58,10 @@ class Faults:
         self._begin_until = kernel.scheduler.now + seconds
         kernel.scheduler.at(self._begin_until, self._spare_programs)
         of_programs = [kind for kind in self._allowed if kind.endswith(("-program", "-clients"))]
-        of_nodes = [kind for kind in self._allowed if kind not in of_programs]
+        of_nodes = [kind for kind in self._allowed if kind not in (*of_programs, *REPLACEMENTS)]
+        if replacements := [kind for kind in self._allowed if kind in REPLACEMENTS]:
+            first = partial(self._plan_replacement, chance.choice(replacements))
+            kernel.scheduler.after(chance.uniform(0.1, 0.5) * seconds, first)
         for allowed, gaps_s in ((of_nodes, (1.0, 2.0, 4.0)), (of_programs, (0.5, 1.0, 2.0))):
             kinds = [kind for kind in allowed if chance.random() < KIND_SHARE] or allowed
             if "kill-program" in allowed:  # the commonest fault, and the one that programs forget
@@ -69,6 +76,26 @@ class Faults:
                 self._plan_next(kinds, gap_s)
 
         kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_go_on)
+
+    def _plan_replacement(self, kind: str) -> None:
+        """Take the backup, if `kind` needs one, and replace the cluster a little later."""
+        replace = self._cluster.backup() if kind == "restore" else self._cluster.make_anew
+        if replace is None:
+            if kernel.scheduler.now < self._begin_until:
+                kernel.scheduler.after(0.5, partial(self._plan_replacement, kind))
+            return
+        at = kernel.scheduler.now + self._chance.uniform(0.0, REPLACEMENT_S)
+        if kind == "restore":
+            kernel.tell("restore: the backup is taken", "FAULT")
+        self._last_until = max(self._last_until, at + DOWNTIME_S)
+
+        def strike() -> None:
+            self._tell(f"{kind}: another cluster takes the addresses", at)
+            replace()
+            for node in self._cluster.nodes:
+                kernel.scheduler.after(DOWNTIME_S, node.start)
+
+        kernel.scheduler.at(at, strike)
 
     def _strike_soon(self, kind: str) -> None:
         """Strike now, or while the next write is under way: by chance that would be rare."""

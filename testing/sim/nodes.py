@@ -9,6 +9,7 @@ import shutil
 import signal
 import traceback
 from collections.abc import Callable
+from copy import deepcopy
 from random import Random
 from typing import Final
 
@@ -18,6 +19,7 @@ from ...node.config_sources import load_config
 from ...node.event_loop import new_event_loop
 from ...node.logs import facts_of
 from ...replication.config import ReplicaConfig
+from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
 from ...replication.runtime import memory
 from ...replication.sim.world.disk import SimDisk
@@ -50,7 +52,14 @@ class Disk(SimDisk):
             self._folder(parent).sync()
             parent = f"{parent}/{name}"
 
+    def copy(self) -> Disk:
+        disk = Disk("", self._on_sync)
+        disk._root = deepcopy(self._root)
+        return disk
+
     def changing(self, path: str, *, takes_space: bool = False) -> None:
+        if kernel.process is kernel.outside:  # a restore, while no node runs
+            return
         if not takes_space:
             self._on_sync()
         kernel.sleep(kernel.delay_s(WRITE_S if takes_space else SYNC_S))
@@ -159,6 +168,7 @@ class Cluster:
         self.on_failure = on_failure
         self.on_sync: list[Callable[[], None]] = []
         """Functions to call once, when a node next begins to make something durable."""
+        self.is_replaced = False
         self.nodes = [Node(self, number) for number in range(1, NODES + 1)]
         self.urls = [node.url for node in self.nodes]
 
@@ -166,6 +176,26 @@ class Cluster:
         waiting, self.on_sync = self.on_sync, []
         for call in waiting:
             call()
+
+    def backup(self) -> Callable[[], None] | None:
+        """Copy the leader's disk; return a function that restores the copy, None without leader."""
+        node = self.leader()
+        if node is None or node.replica is None or not self.is_whole():
+            return None
+        config, disk, cluster_id = node.config, node.disk.copy(), node.replica.status.cluster_id
+
+        def restore() -> None:
+            self.make_anew()
+            node.disk = disk
+            force(config.data, config.id, config.cluster, cluster_id or "", files=disk)
+
+        return restore
+
+    def make_anew(self) -> None:
+        """Kill all nodes, and empty their disks."""
+        self.is_replaced = True
+        for node in self.nodes:
+            node.wipe()
 
     def leader(self) -> Node | None:
         """Return the node that believes it leads in the latest term."""

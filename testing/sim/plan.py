@@ -27,8 +27,13 @@ FAULTS: Final = {
     "power-program": "a program's machine loses power",
     "pause-program": "a program hangs, sometimes for longer than a lease",
     "cut-off-program": "a program does not reach some nodes",
+    "restore": "a backup replaces the cluster; only if it is named",
+    "make-anew": "an empty cluster replaces it; only if it is named",
 }
 """A summary of each fault, by name; the names are those of `cute drill` where it has the fault."""
+REPLACEMENTS: Final = ("restore", "make-anew")
+"""The faults that lose acknowledged records. A seed has one of those that are named, once."""
+USUAL_FAULTS: Final = [name for name in FAULTS if name not in REPLACEMENTS]
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,7 +45,7 @@ class Play:
         self._scratch = os.path.dirname(os.getcwd())
         self._history: deque[str] = deque(maxlen=LINES_MAX)
         self._cluster = Cluster(self._node_failed)
-        self._sim = Sim(self, plan, seed, self._cluster.urls)
+        self._sim = Sim(self, plan, seed, self._cluster)
         self._faults = Faults(self._cluster, self._sim._programs, plan.faults, Random(seed))
         self._checks = Process(tcp.add_machine("checks", "127.0.3.3"))
         self._instant_checks: list[Check] = []

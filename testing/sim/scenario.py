@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from .nodes import Cluster
 from .plan import Plan
 from .programs import Observer, Program, call
 from .system import tcp
@@ -55,19 +56,26 @@ class Sim:
 
     The scenario's own variables are outside of all programs, and survive their crashes.
 
-    `urls` lists the base URLs of the three nodes, `seed` is the seed that is being played, and
-    `seconds` is the virtual time during which faults begin.
+    `urls` lists the base URLs of the three nodes, `seed` is the seed that is being played,
+    `faults` lists the faults that may happen, and `seconds` the virtual time in which they begin.
     """
 
-    def __init__(self, observer: Observer, plan: Plan, seed: int, urls: list[str]) -> None:
+    def __init__(self, observer: Observer, plan: Plan, seed: int, cluster: Cluster) -> None:
         self.seed = seed
         self.seconds = plan.seconds
-        self.urls = list(urls)
+        self.faults = list(plan.faults)
+        self.urls = list(cluster.urls)
+        self._cluster = cluster
         self._observer = observer
         self._folder = os.path.dirname(plan.scenario)
         self._programs: list[Program] = []
         self._always: list[Check] = []
         self._eventually: list[Check] = []
+
+    @property
+    def is_replaced(self) -> bool:
+        """True once the fault `restore` or `make-anew` has replaced the cluster."""
+        return self._cluster.is_replaced
 
     def run(
         self,

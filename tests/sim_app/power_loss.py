@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 import time
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from cute_logger import AsyncClient
 
@@ -16,8 +16,7 @@ RECORDS = 25
 
 
 def simulate(sim: Sim) -> None:
-    play: Any = sim._observer
-    node = play._cluster.nodes[sim.seed % 3]
+    node = sim._cluster.nodes[sim.seed % 3]
     seen: list[float] = []
 
     async def append() -> None:

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.testing.sim.plan import Verdict
+from cute_logger.testing.sim.plan import USUAL_FAULTS, Verdict
 from support.command import cute_here
-from support.extent import extent, sampled
+from support.extent import beyond_sample, extent, sampled
 from support.mutations import front_ends
-from support.scenarios import play
+from support.scenarios import assert_pass, play
 
 SEEDS = 150
 
@@ -27,12 +27,38 @@ async def test_seeds_pass_and_repeat() -> None:
     assert result["faults"] > 0
 
 
+@pytest.mark.parametrize(("fault", "kept"), [("restore", "before"), beyond_sample("make-anew", "")])
+def test_a_replacement_keeps_what_its_backup_had(tmp_path: Path, fault: str, kept: str) -> None:
+    scenario = tmp_path / "sim_replaced.py"
+    scenario.write_text(f"""
+import time
+from cute_logger import Client
+
+def append(sim):
+    with Client(sim.urls) as log:
+        log.create_stream("words")
+        log.produce("words", "before")
+        first = log.cluster().cluster_id
+        while not sim.is_replaced:
+            time.sleep(0.1)
+        log.create_stream("words")
+        log.produce("words", "after")
+        assert log.cluster().cluster_id != first
+
+def simulate(sim):
+    sim.run("app", append, sim)
+    sim.eventually(lambda log: b"".join(r.value for r in log.read("words")) == b"{kept}after")
+""")
+    assert_pass(play(scenario, [0], [fault], 7))
+
+
 @pytest.mark.parametrize("name", sampled(front_ends.BUGS, ["events resume at Last-Event-ID"]))
 @pytest.mark.timeout(1800)
 def test_the_simulator_notices_that(name: str, tmp_path: Path) -> None:
     scenario = tmp_path / "sim_bug.py"
     loading = f"runpy.run_path({front_ends.__file__!r})"
     scenario.write_text(f"import runpy\nsimulate = {loading}['with_bug']({name!r})\n")
-    last = play(scenario, range(SEEDS))[-1]
+    fault = front_ends.BUGS[name].fault
+    last = play(scenario, range(SEEDS), [fault] if fault else USUAL_FAULTS)[-1]
     assert last.verdict is Verdict.FAIL, last.reason
     assert "Traceback" not in last.reason, "the bug was to be silent"

@@ -7,11 +7,11 @@ from contextlib import closing
 from pathlib import Path
 
 from cute_logger.testing.sim.campaign import played
-from cute_logger.testing.sim.plan import FAULTS, Outcome, Plan, Verdict
+from cute_logger.testing.sim.plan import USUAL_FAULTS, Outcome, Plan, Verdict
 
 
 def play(
-    scenario: Path, seeds: Iterable[int], faults: Sequence[str] = tuple(FAULTS), seconds: float = 15
+    scenario: Path, seeds: Iterable[int], faults: Sequence[str] = USUAL_FAULTS, seconds: float = 15
 ) -> list[Outcome]:
     """Return the outcomes of the seeds, up to and including the first that does not pass."""
     outcomes = []

@@ -47,10 +47,8 @@ class Machine:
 
     def cut(self, other: Machine, until: float) -> None:
         """Drop all packets between the two machines until this virtual time."""
+        until = max(until, self._cut_until.get(other.name, 0.0))
         self._cut_until[other.name] = other._cut_until[self.name] = until
-
-    def heal(self) -> None:
-        self._cut_until.clear()
 
     def reaches(self, other: Machine) -> bool:
         return other.has_power and self._cut_until.get(other.name, 0.0) <= kernel.scheduler.now

@@ -39,7 +39,8 @@ async def post(ledger: Ledger) -> None:
                         ledger.appended(answer["first_offset"], value, end)
                         await _read(ledger, http, {"after": answer["index"]}, answer["last_offset"])
                         break
-                    assert answer["retryable"] or answer["side_effect"] == "maybe", answer
+                    is_explained = answer["retryable"] or answer["side_effect"] == "maybe"
+                    assert is_explained or ledger.is_replaced, answer
                 await asyncio.sleep(RETRY_S)
             if is_refused:
                 ledger.refused(value)
@@ -51,7 +52,7 @@ async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offs
     with suppress(ClientError, TimeoutError):
         async with http.get(_records_url(ledger), params={**query, "offset": -3}) as got:
             page = await got.json()
-        if got.ok:
+        if got.ok and not ledger.may_be_replaced:
             assert page["high_watermark"] > offset, f"a read with {query} lacks offset {offset}"
             for record in page["records"]:
                 ledger.placed(record["offset"], record["value"].encode())
@@ -79,4 +80,4 @@ class Browser(Reader):
                     kind = text.strip()
                 elif name == b"data" and kind == b"record":
                     record = json.loads(text)
-                    self.got(record["offset"], record["value"].encode())
+                    self.got(record["offset"], record["value"].encode(), self.next_offset)

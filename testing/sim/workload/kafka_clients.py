@@ -61,7 +61,6 @@ class KafkaGroup(Reader):
             heartbeat_interval_ms=1000,
         ) as consumer:
             async for record in consumer:
-                assert record.offset >= committed, f"the group went back to {record.offset}"
-                self.got(record.offset, record.value, may_repeat=True)
+                self.got(record.offset, record.value, committed)
                 await consumer.commit({TopicPartition(EVENTS, 0): record.offset + 1})
                 self._committed = max(self._committed, record.offset + 1)

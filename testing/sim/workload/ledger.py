@@ -1,6 +1,7 @@
 """The answers that clients of any protocol got, and the checks that they are all true.
 
-Every record has a value of its own, so a value says which append it came from.
+Every record has a value of its own, so a value says which append it came from. When the
+cluster is replaced, all promises about older values end, and readers need only get the new ones.
 """
 
 from __future__ import annotations
@@ -9,27 +10,49 @@ import asyncio
 import random
 import time
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
 from ....client.async_client import AsyncClient
+from ..plan import REPLACEMENTS
+from ..scenario import Sim
 
 EVENTS: Final = "events"
 """The stream that all writers share."""
+OLD, NEW = b"v", b"w"
+"""First letter of the values made before and after the cluster was replaced."""
 PAUSE_S: Final = 0.6
 """Mean pause of a writer between two appends."""
 
 
 class Ledger:
-    def __init__(self, urls: list[str], seconds: float) -> None:
-        self.urls = urls
-        self.end = 0
-        """The offset behind the newest record that was acknowledged or read."""
-        self._writes_until = time.time() + seconds
+    def __init__(self, sim: Sim) -> None:
+        self.urls = sim.urls
+        self.may_be_replaced = not set(sim.faults).isdisjoint(REPLACEMENTS)
+        self._sim = sim
+        self._writes_until = time.time() + sim.seconds
         self._count = 0
-        self._values: dict[int, bytes] = {}
+        self._places: dict[bytes, dict[int, bytes]] = {OLD: {}, NEW: {}}
+        """Values by offset, for each first letter of values."""
         self._written: set[bytes] = set()
         self._refused: set[bytes] = set()
+
+    @property
+    def is_replaced(self) -> bool:
+        return self._sim.is_replaced
+
+    @property
+    def end(self) -> int:
+        """The offset behind the newest record that was acknowledged or read."""
+        return max(self._places[self._letter], default=-1) + 1
+
+    @property
+    def _letter(self) -> bytes:
+        return NEW if self.is_replaced else OLD
+
+    def current(self, values: Iterable[bytes | None]) -> set[bytes]:
+        """Return those values that were made for the cluster that runs now."""
+        return {value for value in values if value and value.startswith(self._letter)}
 
     async def turns(self) -> AsyncIterator[None]:
         """Yield whenever a writer is to append, for as long as faults begin."""
@@ -39,19 +62,20 @@ class Ledger:
 
     def new_value(self) -> bytes:
         self._count += 1
-        return b"v%d" % self._count
+        return b"%s%d" % (self._letter, self._count)
 
     def placed(self, offset: int | None, value: bytes | None) -> None:
         """Note that a client was told `value` is at `offset`, by a receipt or by a read."""
         assert offset is not None
         assert value is not None, f"a record without a value at {offset}"
-        known = self._values.setdefault(offset, value)
-        assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
-        self.end = max(self.end, offset + 1)
+        if self.current([value]):
+            known = self._places[self._letter].setdefault(offset, value)
+            assert known == value, f"{known!r} was at offset {offset}, and now {value!r} is"
 
     def appended(self, offset: int, value: bytes, end_before: int) -> None:
         """Note a receipt for an append that began when `end` was `end_before`."""
-        assert offset >= end_before, f"{value!r} got offset {offset}, after {end_before - 1}"
+        if self.current([value]):
+            assert offset >= end_before, f"{value!r} got offset {offset}, after {end_before - 1}"
         self.placed(offset, value)
 
     def written(self, value: bytes) -> None:
@@ -64,15 +88,16 @@ class Ledger:
 
     async def check(self, log: AsyncClient) -> list[bytes | None]:
         """Return the stream's values, after comparing them with all that clients were told."""
-        told, written = dict(self._values), set(self._written)
+        told, written = dict(self._places[self._letter]), self.current(self._written)
         values = await values_of(log, EVENTS)
         for offset, value in told.items():
             found = values[offset] if offset < len(values) else None
             assert found == value, f"{value!r} was at offset {offset}, and now {found!r} is"
-        twice = [value for offset, value in enumerate(values) if value in values[:offset]]
+        twice = self.current(value for value in values if values.count(value) > 1)
         assert not twice, f"written twice: {twice}"
         assert written <= set(values), f"acknowledged but lost: {written - set(values)}"
-        assert self._refused.isdisjoint(values), f"refused but written: {self._refused & {*values}}"
+        refused = self._refused & self.current(values)
+        assert not refused, f"refused but written: {refused}"
         return values
 
 
@@ -87,19 +112,23 @@ class Reader(ABC):
         self.next_offset = 0
         self._ledger = ledger
         self._name = name
+        self._got: set[bytes | None] = set()
 
     @abstractmethod
     def run(self) -> object:
         """Read for ever, as one process; may be an `async def`."""
 
-    def got(self, offset: int | None, value: bytes | None, *, may_repeat: bool = False) -> None:
+    def got(self, offset: int | None, value: bytes | None, lowest: int) -> None:
+        """Note a record, which skips none, and repeats none below the offset `lowest`."""
         self._ledger.placed(offset, value)
         assert offset is not None
-        is_next = offset == self.next_offset or (may_repeat and offset < self.next_offset)
-        assert is_next, f"{self._name} got offset {offset} instead of {self.next_offset}"
+        if not self._ledger.is_replaced:
+            assert lowest <= offset <= self.next_offset, (
+                f"{self._name} got offset {offset}, not one of {lowest} to {self.next_offset}"
+            )
         self.next_offset = max(self.next_offset, offset + 1)
+        self._got.add(value)
 
     async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
-        assert self.next_offset == len(values), (
-            f"{self._name} stands at offset {self.next_offset} of {len(values)}"
-        )
+        missing = self._ledger.current(values) - self._got
+        assert not missing, f"{self._name} never got {sorted(missing)}"

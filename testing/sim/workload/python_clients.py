@@ -41,8 +41,9 @@ async def append(ledger: Ledger) -> None:
                 ledger.appended(receipt.first_offset, value, end)
                 assert if_offset in (None, receipt.first_offset), f"{receipt} despite its condition"
                 own = await log.read(EVENTS, offset=receipt.first_offset, limit=1)
-                assert own, f"a session does not see its own {value!r}"
-                ledger.placed(own[0].offset, own[0].value)
+                if ledger.current([value]):
+                    assert own, f"a session does not see its own {value!r}"
+                    ledger.placed(own[0].offset, own[0].value)
 
 
 async def send(ledger: Ledger) -> None:
@@ -50,8 +51,7 @@ async def send(ledger: Ledger) -> None:
     async with AsyncClient(ledger.urls) as log, log.producer(EVENTS, linger_ms=0) as producer:
         async for _ in ledger.turns():
             futures, end = {}, ledger.end
-            for _ in range(random.randint(1, 4)):
-                value = ledger.new_value()
+            for value in [ledger.new_value() for _ in range(random.randint(1, 4))]:
                 futures[value] = await producer.send(value)
                 await asyncio.sleep(0.001)
             for value, future in futures.items():
@@ -71,8 +71,10 @@ class Subscriber(Reader):
 
     def run(self) -> None:
         with Client(random.choice(self._ledger.urls)) as log:
-            for record in log.tail(EVENTS, self.next_offset):
-                self.got(record.offset, record.value)
+            # An offset means nothing in another cluster.
+            start = 0 if self._ledger.may_be_replaced else self.next_offset
+            for offset, record in enumerate(log.tail(EVENTS, start), start):
+                self.got(record.offset, record.value, offset)
 
 
 class Consumers(Reader):
@@ -83,9 +85,8 @@ class Consumers(Reader):
             committed = await log.committed_offset(self._name, EVENTS) or 0
             async with log.consume(EVENTS, group=self._name) as records:
                 async for record in records:
-                    assert (record.offset or 0) >= committed, f"the group went back to {record}"
                     await asyncio.sleep(random.expovariate(1 / 0.05))
-                    self.got(record.offset, record.value, may_repeat=True)
+                    self.got(record.offset, record.value, committed)
 
 
 class Copiers(Reader):
@@ -133,5 +134,5 @@ class Workers(Reader):
         assert len(dead) == len(set(dead)), f"a dead letter is there twice: {dead}"
         innocent = [value for value in dead if not self._begun[value]]
         assert not innocent, f"dead letters that no worker began: {innocent}"
-        missing = set(values) - self._done - set(dead)
+        missing = self._ledger.current(values) - self._done - set(dead)
         assert not missing, f"jobs that are neither done nor dead letters: {missing}"

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import random
+import threading
 import time
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Final
 
 from aiokafka.errors import KafkaError
@@ -43,35 +45,16 @@ def drawn(names: Iterable[str]) -> list[str]:
 
 
 def simulate(sim: Sim) -> None:
-    ledger, has_streams = Ledger(sim.urls, sim.seconds), []
-
-    def create_streams() -> None:
-        with Client(sim.urls) as log:
-            for stream in (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS):
-                log.create_stream(stream)
-        has_streams.append(True)
-
-    def strictly(function: Callable[..., object], *args: object) -> None:
-        """Run a client; an error that no fault explains fails the seed."""
-        while not has_streams:
-            time.sleep(0.1)
-        try:
-            call(function, *args)
-        except (AssertionError, KafkaError, LeaseLost, OutcomeUnknown):
-            raise
-        except Exception as error:
-            if isinstance(error, CuteError) and error.retryable:
-                raise
-            raise AssertionError(repr(error)) from error
-
-    sim.run("admin", create_streams, crashes=False)
+    ledger, has_streams = Ledger(sim), threading.Event()
+    sim.run("admin", _create_streams, ledger, has_streams, crashes=False)
     for name in drawn(WRITERS):
-        sim.run(name, strictly, WRITERS[name], ledger)
-    writers, readers = list(sim._programs), []
-    for name in drawn(READERS):
+        sim.run(name, _strictly, ledger, has_streams, partial(WRITERS[name], ledger))
+    writers, readers = sim._programs[1:], []
+    # Last-Event-ID does not say which cluster it is from.
+    for name in drawn(each for each in READERS if each != "browser" or not ledger.may_be_replaced):
         kind, copies = READERS[name]
         readers.append(reader := kind(ledger, name))
-        sim.run(name, strictly, reader.run, copies=copies)
+        sim.run(name, _strictly, ledger, has_streams, reader.run, copies=copies)
 
     async def all_that_was_told_is_true(log: AsyncClient) -> None:
         stuck = [writer.name for writer in writers if not writer.is_done]
@@ -81,3 +64,30 @@ def simulate(sim: Sim) -> None:
             await reader.check(log, values)
 
     sim.eventually(all_that_was_told_is_true)
+
+
+def _create_streams(ledger: Ledger, has_streams: threading.Event) -> None:
+    """Create the streams, and again in the cluster that replaces the first."""
+    while True:
+        was_replaced = ledger.is_replaced
+        with Client(ledger.urls) as log:
+            for stream in (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS):
+                log.create_stream(stream)
+        has_streams.set()
+        if was_replaced or not ledger.may_be_replaced:
+            return
+        while not ledger.is_replaced:
+            time.sleep(0.1)
+
+
+def _strictly(ledger: Ledger, has_streams: threading.Event, client: Callable[[], object]) -> None:
+    """Run a client; an error that no fault explains fails the seed."""
+    has_streams.wait()
+    try:
+        call(client)
+    except (AssertionError, KafkaError, LeaseLost, OutcomeUnknown):
+        raise
+    except Exception as error:
+        if isinstance(error, CuteError) and (error.retryable or ledger.is_replaced):
+            raise
+        raise AssertionError(repr(error)) from error

@@ -15,6 +15,8 @@ class Bug(NamedTuple):
     """The source text that takes the place of `right`."""
     clients: str
     """The scenario's clients that take part."""
+    fault: str | None = None
+    """The only kind of fault, for a bug that shows too rarely among all."""
 
 
 BUGS = {
@@ -46,7 +48,11 @@ BUGS = {
         "node.http.request:reach_level", '== "linearizable"', '== ""', "http producer"
     ),
     "a forwarded append without an answer counts as not sent": Bug(
-        "node.http.forward:_one_attempt", "raise AnswerLost(", "raise NotConnected(", "http"
+        "node.http.forward:_one_attempt",
+        "raise AnswerLost(",
+        "raise NotConnected(",
+        "http",
+        "kill-leader",
     ),
     "a frame's idempotency key is dropped": Bug(
         "node.frames.append_call:_sent",
@@ -63,12 +69,12 @@ BUGS = {
     "a Kafka transaction's records are appended at once": Bug(
         "node.kafka.handlers.produce:_append", "not batch.is_transactional", "True", "kafka-tx"
     ),
-    "a Kafka commit is answered before it is durable": Bug(
-        "node.kafka.handlers.positions:_committed",
-        "await groups.commit_offset(commit, timeout_s=call.timeout_s)",
-        "asyncio.ensure_future(groups.commit_offset(commit, timeout_s=call.timeout_s))"
-        ".add_done_callback(lambda done: done.exception())",
-        "producer member",
+    "a Kafka producer's sequence is dropped": Bug(
+        "node.kafka.handlers.produce:_append",
+        "submit_append(append,",
+        "submit_append(__import__('msgspec').structs.replace(append, producer=None),",
+        "kafka",
+        "kill-leader",
     ),
 }
 
