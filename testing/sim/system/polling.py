@@ -122,5 +122,5 @@ def install() -> None:
     """Make `selectors` choose epoll on every system; asyncio must not be imported yet."""
     vars(select).pop("kqueue", None)
     vars(select).update(epoll=Epoll, EPOLLIN=select.POLLIN, EPOLLOUT=select.POLLOUT)
-    del sys.modules["selectors"]  # `socket` has imported it, and it holds the real functions
+    sys.modules.pop("selectors", None)  # `socket` may have imported it, with the real functions
     vars(select).update(poll=Poll, select=select_among)

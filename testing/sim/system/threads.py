@@ -144,7 +144,6 @@ def install() -> None:
         current_thread=lambda: _thread_of(getcurrent()),
         main_thread=lambda: _thread_of(next(iter(kernel.process.fibers), None)),
         enumerate=lambda: [_thread_of(fiber) for fiber in kernel.process.fibers],
-        _after_fork=lambda: None,
     )
     for name, method in {"start": _start, "join": _join, "is_alive": _is_alive}.items():
         setattr(threading.Thread, name, method)
