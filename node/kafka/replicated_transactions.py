@@ -15,10 +15,16 @@ from contextlib import contextmanager
 from typing import Final, cast
 
 from ...replication.calls.held import HeldTransactions
-from ...replication.errors import ProducerExpired, ProducerFenced, Refused, TransactionEnded
+from ...replication.errors import (
+    OutOfOrderSequence,
+    ProducerExpired,
+    ProducerFenced,
+    Refused,
+    TransactionEnded,
+)
 from ...replication.rosters import Committer
 from ...replication.state.commands import Part
-from ...replication.state.kafka.held import REFUSED_MAX
+from ...replication.state.kafka.held import REFUSED_MAX, overtakes
 from ...replication.state.producers import TransactionState
 from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context
@@ -74,6 +80,8 @@ class ReplicatedTransactions:
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         with self._parts_of(holder, [(append.stream, sequence)]):
+            if overtakes(self._unlogged.get(holder, ()), append.stream, sequence):
+                raise OutOfOrderSequence("a batch before it has to come again")
             await self._held.hold(holder, sequence, append, timeout_s=timeout_s)
 
     async def hold_offsets(
@@ -148,6 +156,7 @@ class ReplicatedTransactions:
             if error.retriable or isinstance(error, ProducerFenced):
                 raise
             raise TransactionEnded(error.detail) from None
+        self._unlogged.pop(holder, None)
 
     async def abort(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) not in (None, _ENDED)

@@ -11,7 +11,7 @@ Its producer must abort it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -38,7 +38,7 @@ from ..commands import (
     Transact,
 )
 from ..dedupe import Appended
-from ..producers import ProducerTable, TransactionState
+from ..producers import KAFKA_SEQUENCES, ProducerTable, TransactionState
 from ..settings import APPEND_BYTES
 from ..stream import Stream
 from .rosters import RosterTable
@@ -64,6 +64,12 @@ class Held(msgspec.Struct, array_like=True, tag=31):
     """Parts that were refused and not sent again yet; it is not committed without them."""
     failure: tuple[int, str] | None = None
     """Kafka's error code and text for a part that will not come again; later parts get it too."""
+
+
+def overtakes(refused: Iterable[Part], stream: str, sequence: int) -> bool:
+    """Return whether an earlier batch of the stream is among the refused parts."""
+    firsts = (at for name, at in refused if name == stream and isinstance(at, int))
+    return any(0 < (sequence - at) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2 for at in firsts)
 
 
 class HeldTable:
@@ -128,6 +134,9 @@ class HeldTable:
         if repeat is not None and repeat.index <= producer.gaps_before:
             return OutOfOrderSequence(f"sequence {command.sequence} was aborted")
         if repeat is None:
+            known = self.by_producer.get(holder[0])
+            if known and overtakes(known.refused, append.stream, command.sequence):
+                return OutOfOrderSequence("a batch before it has to come again")
             refused = stream.refusal_of(append, stream.next_offset)
             held = refused or self._take(holder, PART_BYTES + len(append.body), now)
             if isinstance(held, Refused):
@@ -158,12 +167,17 @@ class HeldTable:
     def refuse(self, command: RefuseParts, now: int) -> None:
         """Make the transaction fail unless the parts are sent again; if final, in any case."""
         holder = command.producer
+        state = self._producers.transaction(holder)
+        if state is TransactionState.COMMITTED:  # it is late: the next begin would be in the log
+            return
+        if state is TransactionState.OPEN:
+            self._producers[holder[0]].has_parts = True
         if self._refusal_of_part(holder) is not None:
             return
         known = self.by_producer.get(holder[0])
         fresh = set(command.parts).difference(known.refused if known else ())  # retries are free
         size = sum(PART_BYTES + len(name) + len(str(place)) for name, place in fresh)
-        held = self._take(holder, size, now)
+        held = self._take(holder, size, now, spare=1 << 20)
         if not (isinstance(held, Refused) or command.is_final):
             held.refused = list(dict.fromkeys((*held.refused, *command.parts)))
             if len(held.refused) <= REFUSED_MAX:
@@ -186,7 +200,7 @@ class HeldTable:
             return TransactionEnded(held.failure[1], state=state.name, error=held.failure[0])
         return None
 
-    def _take(self, holder: tuple[int, int], size: int, now: int) -> Held | Refused:
+    def _take(self, holder: tuple[int, int], size: int, now: int, spare: int = 0) -> Held | Refused:
         """Return the transaction with room for `size` more bytes; open it if need be."""
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
         held = self.by_producer[holder[0]] if is_open else None
@@ -195,7 +209,7 @@ class HeldTable:
             # Told that a batch is too large, some clients would send it again in parts.
             detail = f"a transaction of {total} bytes; at most {most} are kept"
             return LimitReached(detail, limit="kafka_transaction", limit_count=most)
-        if (refused := self.refusal_of_room(size)) is not None:
+        if (refused := self.refusal_of_room(size - spare)) is not None:
             return refused
         held = held or self._open(holder, now)
         self._producers[holder[0]].has_parts |= size > 0
