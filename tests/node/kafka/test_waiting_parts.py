@@ -1,0 +1,122 @@
+"""Transactions whose parts are throttled or late, on the state machine without a log around it."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from cute_logger.node.kafka.protocol.errors import refusal_of
+from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
+from cute_logger.replication.calls.held import HeldTransactions
+from cute_logger.replication.errors import Refused, Throttled, TransactionEnded
+from cute_logger.replication.state.commands import HoldBatch, RefuseParts, RegisterProducer, Tick
+from cute_logger.replication.types import Append
+from support.group_feed import GroupFeed
+
+AGAIN, OUT_OF_ORDER = 7, 45
+TIMEOUT_MS = 5000
+UNLOGGED = pytest.mark.parametrize("throttled", [(HoldBatch,), (HoldBatch, RefuseParts)])
+
+
+class Leader:
+    """A leader with one transactional producer, whose commands are applied at once."""
+
+    def __init__(self) -> None:
+        self.feed = feed = GroupFeed()
+        self.status = SimpleNamespace(term=1, is_leader=True)
+        self._throttled: tuple[type, ...] = ()
+        log: Any = SimpleNamespace(call=self._call, wall_ms=lambda: feed.now)
+        held = HeldTransactions(log, None)
+        held._machine = feed.machine
+        producers = SimpleNamespace(state=feed.machine.producers.transaction)
+        replica = SimpleNamespace(held=held, status=self.status, producers=producers)
+        self.transactions = ReplicatedTransactions(SimpleNamespace(live_replica=lambda: replica))
+        self.producer = feed(RegisterProducer("p", 0, transaction_ms=TIMEOUT_MS))
+
+    async def _call(self, command: Any, timeout_s: float, body_bytes: int = 0) -> Any:
+        outcome = Throttled("busy") if isinstance(command, self._throttled) else self.feed(command)
+        if isinstance(outcome, Exception):
+            raise outcome
+        return outcome
+
+    async def open(self) -> None:
+        await self.transactions.open(self.producer, 1, self)
+
+    async def commit(self) -> None:
+        await self.transactions.commit(self.producer, 1)
+
+    async def send(self, sequence: int, throttled: tuple[type, ...] = ()) -> int:
+        """Send a batch to the stream `s`, and return Kafka's error code."""
+        self._throttled = throttled
+        append = Append("s", self.feed.batch(b"v").body, 1, 1)
+        try:
+            await self.transactions.hold(self.producer, sequence, append, 1)
+        except Refused as error:
+            refusal = refusal_of(error)
+            with suppress(Throttled):  # then the leader remembers it
+                await self.transactions.refuse(self.producer, [("s", sequence)], refusal, 1)
+            return refusal.number
+        finally:
+            self._throttled = ()
+        return 0
+
+    @property
+    def records(self) -> int:
+        return self.feed.machine.streams["s"].next_offset
+
+
+@pytest.fixture
+async def leader() -> Leader:
+    """Its producer's transaction is open, and has the batch of sequence 0."""
+    made = Leader()
+    await made.open()
+    assert await made.send(0) == 0
+    return made
+
+
+@UNLOGGED
+async def test_no_batch_overtakes_a_throttled_one_after_an_abort(leader: Leader, throttled) -> None:
+    await leader.transactions.abort(leader.producer, 1)
+    await leader.open()
+    assert await leader.send(1, throttled) == AGAIN
+    assert [await leader.send(sequence) for sequence in (2, 1, 2)] == [OUT_OF_ORDER, 0, 0]
+    await leader.commit()
+    assert leader.records == 2
+
+
+async def test_a_transaction_waits_while_others_have_all_the_room(leader: Leader) -> None:
+    held = leader.feed.machine.held
+    others = (64 << 20) - 100 - held.size
+    held.size += others
+    assert await leader.send(1) == AGAIN
+    held.size -= others
+    assert await leader.send(1) == 0
+    await leader.commit()
+    assert leader.records == 2
+
+
+async def test_a_transaction_that_timed_out_without_parts_takes_no_others(leader: Leader) -> None:
+    await leader.commit()
+    await leader.open()
+    leader.feed.now += TIMEOUT_MS + 1000
+    leader.feed(Tick(leader.feed.now))
+    assert await leader.send(1) != 0
+    for _ in range(2):
+        with pytest.raises(TransactionEnded):
+            await leader.open()
+
+
+@UNLOGGED
+async def test_a_late_refusal_leaves_a_committed_transaction_alone(
+    leader: Leader, throttled
+) -> None:
+    await leader.commit()
+    leader.status.term += 1
+    assert await leader.send(0, throttled) == AGAIN
+    await leader.commit()
+    with pytest.raises(TransactionEnded):
+        await leader.transactions.abort(leader.producer, 1)
+    assert leader.records == 1
