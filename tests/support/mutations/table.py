@@ -19,8 +19,8 @@ HEAD = """\
 Each was put into the product's code, and noticed. Those of the first table were found by simulated
 clusters: the mode's seeds were played from 0 on until one broke a promise. What chance finds too
 rarely has a test of its own, in the second table: a rule that holds, and does not with the bug.
-Continuous integration repeats both (`tests/sim/test_mutations.py`, `test_rules.py`,
-`test_snapshot_rules.py`) but for those that take many seeds.
+`make test` repeats the second and a sample of the first (`tests/sim/test_rules.py`,
+`test_snapshot_rules.py`, `test_mutations.py`).
 """
 
 
