@@ -26,6 +26,8 @@ class Finished:
 
 
 def _environment(variables: dict[str, str]) -> dict[str, str]:
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # nohup: children inherit no handler
     kept = {name: text for name, text in os.environ.items() if not name.startswith("CUTE_")}
     return kept | variables
 
