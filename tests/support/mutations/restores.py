@@ -11,6 +11,7 @@ from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.replication.sim.world.node import SimNode
+from cute_logger.replication.state.groups import GroupTable
 from support.mutations.registry import mutation
 
 RESTORED = Mode(
@@ -29,6 +30,7 @@ RESTORED = Mode(
 @mutation("a restored cluster gives out numbers again", "forced_recovery._bootstrap", RESTORED)
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(forced_recovery, "GIVEN_SINCE", 0)
+    patch.setattr(GroupTable, "skip_leases", lambda *_: None)
 
 
 @mutation("another cluster's copy is restored", "forced_recovery.force", RESTORED)
