@@ -15,6 +15,7 @@ from typing import Any
 import xxhash
 
 from ....storage.batches.record import Record, encode_records
+from ....storage.errors import CorruptBatch
 from ...errors import (
     BeyondHighWatermark,
     NoLeader,
@@ -122,6 +123,8 @@ class Remaker(Caller):
                 await asyncio.sleep(self.rng.uniform(0, THINK_S))
         except BeyondHighWatermark as error:
             self.world.checks.violate("another stream's records", f"{node.id}: {error}")
+        except CorruptBatch as error:
+            self.world.checks.violate("unreadable", f"{node.id}: {error!r}")
         except (NoLeader, NotCaughtUp, NotReady, StreamReplaced, UnknownStream):
             pass
         lives = {value.partition(b".")[0] for value in values}
