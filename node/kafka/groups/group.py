@@ -60,7 +60,7 @@ class Group:
         self.protocol_type = roster.protocol_type
         self.protocol = roster.protocol
         self.leader = roster.leader
-        self.members = {key: Member(row) for key, row in roster.members.items()}
+        self.members = {key: Member(row, is_unheard=True) for key, row in roster.members.items()}
         self._promised: dict[str, asyncio.TimerHandle] = {}
         """Expiry timers of ids that new members were given and have not joined with yet."""
         self._timer: asyncio.TimerHandle | None = None
@@ -124,6 +124,8 @@ class Group:
         member = Member(replace(row, id=row.id or f"{row.instance or row.client}-{uuid.uuid4()}"))
         if known is not None:
             self._replace(known, member, goes_on=goes_on)
+        elif former := next((m for m in self.members.values() if m.restarted_as(row)), None):
+            self._remove(former)
         self.members[member.id] = member
         self.protocol_type = protocol_type
         answer = member.answer = asyncio.get_running_loop().create_future()
@@ -163,6 +165,7 @@ class Group:
     def current_member(self, member_id: str, instance: str | None, generation: int) -> Member:
         """Return a member of the current generation, and renew its session. Raises Refusal."""
         member = self.member(member_id, instance)
+        member.is_unheard = False
         if generation != self.generation:
             raise Refusal(ILLEGAL_GENERATION, f"the group's generation is {self.generation}")
         self.heard(member)

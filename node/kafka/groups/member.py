@@ -15,6 +15,8 @@ from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
 
 CONSUMER: Final = "consumer"
 """The protocol type of consumers; the metadata of other types is opaque."""
+_KAFKAJS: Final = "RoundRobinAssigner"
+"""The protocol that kafkajs offers, and no other client."""
 _VERSION: Final = struct.Struct(">h")
 _TOPICS: Final = Array(KINDS["text"])
 
@@ -26,6 +28,8 @@ class Member:
     answer: asyncio.Future[Values] | None = None
     """The pending answer to its JoinGroup or SyncGroup."""
     silence: asyncio.TimerHandle | None = None
+    is_unheard: bool = False
+    """Whether it is known from the roster alone: it has sent nothing to this Raft leader."""
 
     @property
     def id(self) -> str:
@@ -34,6 +38,16 @@ class Member:
     @property
     def waits(self) -> bool:
         return self.answer is not None and not self.answer.done()
+
+    def restarted_as(self, row: MemberRow) -> bool:
+        """Return whether a new member is this one, back under another id after a failover.
+
+        kafkajs looks for the next coordinator only by restarting its consumer, which forgets its
+        id and cannot leave the group. Its partitions would be unread until its session ends.
+        """
+        old = self.row
+        is_alike = (old.client, old.host, old.protocols) == (row.client, row.host, row.protocols)
+        return self.is_unheard and is_alike and _KAFKAJS in row.protocols
 
     def tell(self, answer: Values | Refusal) -> None:
         """Answer the request that waits, if one does."""

@@ -30,10 +30,11 @@ class Reader:
         self.end = end
         self.who = {"group": "billing", "member": "", "instance": instance, "generation": -1}
         self._joining = {"session_ms": 60_000, "rebalance_ms": 60_000, "protocol_type": "consumer"}
+        self._assignor = changes.pop("assignor", "range")
         self._joining |= changes
 
     async def join(self, metadata: bytes = subscription("orders"), version: int = 9) -> Any:
-        protocols = [{"name": "range", "metadata": [metadata]}]
+        protocols = [{"name": self._assignor, "metadata": [metadata]}]
         told = await self.end.ask(
             "JoinGroup", version, **self.who, **self._joining, protocols=protocols
         )
@@ -98,6 +99,37 @@ async def test_members_go_on_at_the_next_leader(node: Any, connect: Any) -> None
         assert await reader.sync() == reader.who["member"].encode()
     assert await first.commit(generation=1) == ILLEGAL_GENERATION
     assert await first.commit(member="", generation=-1) == UNKNOWN_MEMBER
+
+
+async def test_kafkajs_under_a_new_id_does_not_wait_for_its_old_session(
+    node: Any, connect: Any
+) -> None:
+    await node.create("orders")
+    stays, gone, back = [await connect(node, assignor="RoundRobinAssigner") for _ in range(3)]
+    await gather(stays, gone)
+    await node.restart()
+    assert await stays.heartbeat() == 0
+    joining = asyncio.create_task(back.join())
+    await stays.until_called()
+    assert await gone.commit() == UNKNOWN_MEMBER
+    told, _ = await asyncio.gather(stays.join(), joining)
+    assert len(told["members"]) == 2
+
+
+@pytest.mark.parametrize(
+    ("assignor", "topic"), [("range", "orders"), ("RoundRobinAssigner", "stock")]
+)
+async def test_another_newcomer_after_a_failover_puts_nobody_out(
+    node: Any, connect: Any, assignor: str, topic: str
+) -> None:
+    await node.create("orders")
+    quiet, newcomer = [await connect(node, assignor=assignor) for _ in range(2)]
+    await gather(quiet)
+    await node.restart()
+    joining = asyncio.create_task(newcomer.join(subscription(topic)))
+    await node.until(lambda: len(node.server.broker.coordinator.find("billing").members) == 2)
+    assert await quiet.commit() == 0
+    await asyncio.gather(quiet.join(), joining)
 
 
 async def test_who_was_thrown_out_commits_nothing_at_the_next_leader(
