@@ -43,6 +43,8 @@ from cute_logger.replication.state.producers import WINDOW_BATCHES
 from cute_logger.replication.state.recent import Recent
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
+from support.mutations import admission  # noqa: F401
+from support.mutations.registry import MUTATIONS
 
 HOUR_MS = 3_600_000
 
@@ -252,6 +254,20 @@ def test_a_snapshot_restores_everything_apply_decides_by(applied: Applied) -> No
     assert applied.machine.streams["s"].chain == restored.machine.streams["s"].chain
     assert restored.machine.cluster_id == "one"
     assert restored.machine.feature_level == applied.machine.feature_level == NEWEST_LEVEL
+
+
+@pytest.mark.parametrize("has_bug", [False, True])
+def test_a_snapshot_lacks_settings_that_are_altered_while_it_is_written(
+    applied: Applied, monkeypatch: pytest.MonkeyPatch, has_bug: bool
+) -> None:
+    """Seeds meet this too rarely, so the deliberate bug is tried here."""
+    if has_bug:
+        MUTATIONS["settings altered meanwhile are in the checkpoint"].break_it(monkeypatch)
+    taken = snapshot.Snapshot(applied.machine)
+    applied(AlterStream("s", {"max.message.bytes": 1}, applied.now))
+    restored = Applied()
+    snapshot.restore(list(taken.sections({1: LogState(0, 0, ())})), restored.machine)
+    assert isinstance(restored.append(b"long"), RecordTooLarge) == has_bug
 
 
 def test_a_batch_says_how_its_body_is_compressed(applied: Applied) -> None:
