@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TypeVar
 
 from .protocol.batches import CODECS
-from .protocol.wire import GROUP_NAME, IDEMPOTENCY_KEY, INDEX_NAME, STREAM_NAME
+from .protocol.wire import GROUP_NAME, IDEMPOTENCY_KEY, INDEX_NAME, PATTERN, STREAM_NAME
 
 INTEGER_MAX = 2**63 - 1
 
@@ -17,6 +17,26 @@ T = TypeVar("T")
 
 def checked_stream(name: object) -> str:
     return _checked_name("stream", name)
+
+
+def checked_patterns(streams: object) -> str:
+    """Return names and patterns of streams, given as a list or with commas, sorted in one text."""
+    given = ",".join(checked_items("streams", streams, str))
+    patterns = {each.strip() for each in given.split(",")}
+    for each in patterns:
+        if not PATTERN.fullmatch(each):
+            raise ValueError(f"streams: {each!r} is no name of a stream, with * for any characters")
+    return ",".join(sorted(patterns))
+
+
+def checked_position(name: object) -> str:
+    """Return the name of a group's position: a stream's, or `@` and patterns for their order."""
+    if not (isinstance(name, str) and name.startswith("@")):
+        return checked_stream(name)
+    if len(name) > 1000:
+        raise ValueError("streams: a group takes patterns of less than 1,000 characters")
+    checked_patterns(name[1:])
+    return name
 
 
 def checked_group(name: object) -> str:

@@ -28,7 +28,6 @@ from .arguments import (
 from .calls.base import DEFAULT_TIMEOUT_S, each_record
 from .calls.cluster import ClusterCalls
 from .calls.conditions import NO_CONDITIONS, Conditions, conditions_of
-from .calls.groups import GroupCalls
 from .calls.indexes import IndexCalls
 from .calls.jobs import JobCalls
 from .calls.read_options import PAGE_RECORDS, ReadOptions
@@ -37,6 +36,7 @@ from .calls.streams import StreamCalls
 from .calls.tokens import TokenCalls
 from .consumer.consumer import Consumer
 from .errors import BatchTooLarge, Refused
+from .order.calls import LogCalls
 from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConfig
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
 from .protocol import wire
@@ -57,9 +57,7 @@ POLL_MS = 5000
 """Duration of a tail's long poll, and so the longest time that a frozen node goes unnoticed."""
 
 
-class AsyncClient(
-    ReadCalls, StreamCalls, GroupCalls, JobCalls, IndexCalls, ClusterCalls, TokenCalls
-):
+class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, ClusterCalls, TokenCalls):
     """A session with a cluster, for use on one event loop.
 
     Reads see everything that this client has written or read, whichever node answers them. If the

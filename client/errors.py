@@ -239,10 +239,16 @@ class OffsetTrimmed(Refused):
 
 
 class Gap(OffsetTrimmed):
-    """The records in `[start, end)` were removed before the tail reached them."""
+    """The records in `[start, end)` were removed before the tail reached them.
 
-    def __init__(self, start: int, end: int, *, facts: Mapping[str, object] | None = None) -> None:
-        super().__init__(f"the records from {start} up to {end} were removed", facts=facts)
+    In the one order these are Raft indexes, and `facts["gaps"]` has a `LogGap` for each stream.
+    """
+
+    def __init__(
+        self, start: int, end: int, *, facts: Mapping[str, object] | None = None, detail: str = ""
+    ) -> None:
+        detail = detail or f"the records from {start} up to {end} were removed"
+        super().__init__(detail, facts=facts)
         self.start = start
         self.end = end
 

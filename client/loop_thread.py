@@ -10,12 +10,13 @@ from contextlib import closing, suppress
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
 from .answers.indexes import SearchPage
+from .answers.log import LogPage
 from .answers.streams import Page
 from .errors import ClientUnusable, OutcomeUnknown
 from .record import Record
 
 T = TypeVar("T")
-P = TypeVar("P", bound=Page | SearchPage)
+P = TypeVar("P", bound=Page | SearchPage | LogPage)
 Ts = TypeVarTuple("Ts")
 
 ENDING_S = 3.0
@@ -231,7 +232,7 @@ def each_page(thread: LoopThread, pages: AsyncGenerator[P, None]) -> SyncIterato
 
 
 def each_record(
-    thread: LoopThread, pages: AsyncGenerator[Page, None] | AsyncGenerator[SearchPage, None]
+    thread: LoopThread, pages: AsyncGenerator[Page | SearchPage | LogPage, None]
 ) -> SyncIterator[Record]:
     taken: _Pages[Any] = _Pages(thread, pages)
 

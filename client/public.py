@@ -16,6 +16,7 @@ from .answers.groups import (
 )
 from .answers.indexes import IndexInfo, SearchPage
 from .answers.jobs import JobInfo
+from .answers.log import LogGap, LogPage
 from .answers.streams import Page, Receipt, StreamInfo
 from .answers.tokens import TokenInfo
 from .async_client import AsyncClient
@@ -98,7 +99,9 @@ __all__ = [
     "LeaseLost",
     "LimitInfo",
     "LimitReached",
+    "LogGap",
     "LogHandler",
+    "LogPage",
     "MembershipConflict",
     "MixedOutcome",
     "NoLeader",

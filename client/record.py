@@ -52,6 +52,10 @@ class _Given(msgspec.Struct, frozen=True, gc=False):
     """Time in ms since the epoch; if it is sent as None, the leader's clock is used."""
     offset: int | None = None
     header_list: HeaderList | None = None
+    stream: str | None = None
+    """Name of the record's stream or partition, if it was read from the one order."""
+    index: int | None = None
+    """Raft index of the entry that appended it, likewise. An entry may have many records."""
 
 
 class Record(_Given, frozen=True, gc=False):
@@ -70,6 +74,8 @@ class Record(_Given, frozen=True, gc=False):
             timestamp: int | str | datetime | None = None,
             offset: int | None = None,
             header_list: HeaderList | None = None,
+            stream: str | None = None,
+            index: int | None = None,
         ) -> None: ...
 
     @property  # type: ignore[misc]  # mypy wants a field in the place of a field
@@ -85,6 +91,8 @@ class Record(_Given, frozen=True, gc=False):
         names = ["value", "key", "headers", "timestamp", "offset"]
         if list(self.header_list) != list(self.headers.items()):
             names.append("header_list")
+        if self.stream is not None:
+            names += "stream", "index"
         return f"Record({', '.join(f'{name}={getattr(self, name)!r}' for name in names)})"
 
 

@@ -15,6 +15,7 @@ from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from weakref import WeakSet
 
 from .answers.indexes import SearchPage
+from .answers.log import LogPage
 from .answers.streams import Page
 from .arguments import checked_items
 from .async_client import CLOSING_S, AsyncClient
@@ -164,6 +165,27 @@ class Client:
 
     jobs = _waits_for(AsyncClient.jobs)
     resend = _waits_for(AsyncClient.resend)
+
+    # --- the one order
+
+    read_log = _waits_for(AsyncClient.read_log)
+    read_log_page = _waits_for(AsyncClient.read_log_page)
+
+    @takes_as(AsyncClient.read_log_pages)
+    def read_log_pages(self, *args: Any, **options: Any) -> SyncIterator[LogPage]:
+        return each_page(self._thread, self._client.read_log_pages(*args, **options))
+
+    @takes_as(AsyncClient.tail_log_pages)
+    def tail_log_pages(self, *args: Any, **options: Any) -> SyncIterator[LogPage]:
+        return each_page(self._thread, self._client.tail_log_pages(*args, **options))
+
+    @takes_as(AsyncClient.tail_log)
+    def tail_log(self, *args: Any, **options: Any) -> SyncIterator[Record]:
+        return each_record(self._thread, self._client.tail_log_pages(*args, **options))
+
+    @takes_as(AsyncClient.consume_log)
+    def consume_log(self, *args: Any, **options: Any) -> SyncConsumer:
+        return SyncConsumer(self._thread, self._client.consume_log(*args, **options))
 
     # --- indexes
 

@@ -150,6 +150,8 @@ class LeaseGrant:
     index: int
     id: str
     """Id of the stream."""
+    metadata: str = ""
+    """Text that came with the commit of `offset`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -183,7 +185,7 @@ class GroupPosition:
     index: int
     """Raft index that the answering node has applied."""
     metadata: str = ""
-    """Text that came with the commit; only Kafka's clients send one."""
+    """Text that came with the commit; Kafka's clients and readers of the one order send one."""
     leader_epoch: int | None = None
     """Leader epoch of the record before `offset`; only Kafka's clients send one."""
     jobs: JobCounts | None = None

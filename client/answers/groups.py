@@ -30,6 +30,8 @@ class Lease:
     """Id of the stream that `offset` belongs to; None from an older node."""
     cluster: str | None = None
     """Id of the cluster that granted the lease; `number` means nothing in another one."""
+    metadata: str = ""
+    """Text that came with the commit of `offset`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,6 +121,8 @@ class TxCommit:
     lease: Lease | int | None = None
     stream_id: str | None = None
     """A condition: the id of the stream, which rules out a later stream of the same name."""
+    metadata: str = ""
+    """Text to keep with the offset, of 256 characters at most."""
 
 
 @dataclass(frozen=True, slots=True)

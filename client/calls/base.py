@@ -12,6 +12,7 @@ from typing import Self
 
 from ..answers.cluster import ClusterInfo, cluster_from
 from ..answers.indexes import SearchPage
+from ..answers.log import LogPage
 from ..answers.streams import Page, stream_info_from
 from ..arguments import checked_count, checked_timeout, checked_token
 from ..errors import BatchTooLarge, CuteError, RecordTooLarge
@@ -112,7 +113,7 @@ class Calls:
 
 
 async def each_record(
-    pages: AsyncGenerator[Page, None] | AsyncGenerator[SearchPage, None],
+    pages: AsyncGenerator[Page | SearchPage | LogPage, None],
 ) -> AsyncGenerator[Record, None]:
     """Yield the records of all pages; closing this generator closes `pages`."""
     async with aclosing(pages):

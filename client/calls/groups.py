@@ -30,6 +30,7 @@ from ..arguments import (
     checked_items,
     checked_key,
     checked_member,
+    checked_position,
     checked_stream,
 )
 from ..errors import BatchTooLarge, CuteError, LeaseLost, Refused, UnknownGroup
@@ -66,6 +67,7 @@ class GroupCalls(TermCalls):
         *,
         lease: Lease | int | None = None,
         stream_id: str | None = None,
+        metadata: str = "",
         timeout: float | None = None,
     ) -> CommitReceipt:
         """Record that `group` has processed all records below `offset`. Idempotent.
@@ -74,7 +76,7 @@ class GroupCalls(TermCalls):
         `stream_id` guards against a later stream of the same name. Raises LeaseLost if another
         member holds the lease, whether or not one is passed; ConditionFailed for moving backwards
         under a lease; BeyondHighWatermark; UnknownStream, also if the stream's id is not
-        `stream_id`.
+        `stream_id`. `metadata` is a text to keep with the offset; leases return it.
         """
         body: dict[str, object] = {"offset": checked_count("offset", offset)}
         number = _lease_number(lease)
@@ -82,6 +84,8 @@ class GroupCalls(TermCalls):
             body["lease"] = number
         if stream_id is not None:
             body["stream_id"] = checked_key(stream_id, "stream_id")
+        if metadata:
+            body["metadata"] = metadata
         path = _path_of(group, stream, "offset")
         receipt = await self._change(
             "PUT", path, body, commit_receipt_from, timeout, _cluster_of(lease)
@@ -259,7 +263,7 @@ class GroupCalls(TermCalls):
 
 def _path_of(group: str, stream: str, what: str) -> str:
     return wire.path_of(
-        "v1", "groups", checked_group(group), "streams", checked_stream(stream), what
+        "v1", "groups", checked_group(group), "streams", checked_position(stream), what
     )
 
 
@@ -290,12 +294,14 @@ def _largest(append: TxAppend) -> int:
 def _shape_of(commit: TxCommit) -> dict[str, object]:
     shape: dict[str, object] = {
         "group": checked_group(commit.group),
-        "stream": checked_stream(commit.stream),
+        "stream": checked_position(commit.stream),
         "offset": checked_count("offset", commit.offset),
     }
     number = _lease_number(commit.lease)
     if commit.stream_id is not None:
         shape["stream_id"] = checked_key(commit.stream_id, "stream_id")
+    if commit.metadata:
+        shape["metadata"] = commit.metadata
     return shape if number is None else shape | {"lease": number}
 
 

@@ -8,9 +8,10 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import suppress
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, NamedTuple, Self
 
 from ..answers.groups import Lease, TxAppend, TxCommit, TxReceipt
+from ..answers.log import LogPage
 from ..answers.streams import Page
 from ..calls.groups import GroupCalls
 from ..errors import ClientUnusable, ConditionFailed, CuteError
@@ -23,6 +24,14 @@ COMMIT_EVERY_S = 0.1
 """Interval of commits: the most work that is repeated after a crash, besides the current record."""
 LEAVING_S = 10.0
 """Time limit of the last commit, when the block is left."""
+
+
+class Progress(NamedTuple):
+    """The content of a commit."""
+
+    offset: int
+    """Offset below which all records are done."""
+    metadata: str = ""
 
 
 class Consumer:
@@ -43,7 +52,7 @@ class Consumer:
     def __init__(
         self,
         log: GroupCalls,
-        follow: Callable[[Lease], AsyncGenerator[Page, None]],
+        follow: Callable[[Lease], AsyncGenerator[Page | LogPage, None]],
         group: str,
         stream: str,
         member: str | None,
@@ -55,13 +64,13 @@ class Consumer:
         self._stream = stream
         self._held = HeldLease(log, group, stream, member)
         self._lease: Lease
-        self._pages: AsyncGenerator[Page, None]
-        self._next_page: asyncio.Future[Page] | None = None
+        self._pages: AsyncGenerator[Page | LogPage, None]
+        self._next_page: asyncio.Future[Page | LogPage] | None = None
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
-        self._done: int | None = None
-        """Offset below which all records are done; None if there is none yet."""
-        self._committed: int | None = None
+        self._done: Progress | None = None
+        """None while nothing was done under this lease."""
+        self._committed: Progress | None = None
         self._upkeep: list[asyncio.Task[Any]] = []
         """The tasks that renew the lease and commit; they end only by failing."""
         self.is_stopped = False
@@ -69,7 +78,7 @@ class Consumer:
 
     async def __aenter__(self) -> Self:
         self._lease = lease = await self._held.take()
-        self._done = self._committed = lease.offset
+        self._done = self._committed = None
         self._pages = self._follow(lease)
         keeping = asyncio.create_task(self._held.keep(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_behind(keeping))]
@@ -87,6 +96,7 @@ class Consumer:
         (keeping, committing), page = self._upkeep, self._next_page
         self._upkeep, self._next_page = [], None
         self._unread.clear()
+        self._in_hand = None
         try:
             try:
                 await _end(committing, *([page] if page else []))
@@ -112,7 +122,7 @@ class Consumer:
     def take(self) -> Record | None:
         """Mark the current record as done; return the next one, or None if it has not arrived."""
         if self._in_hand is not None:
-            self._done = _behind(self._in_hand)
+            self._done = self._behind(self._in_hand)
             self._in_hand = None
         for task in self._upkeep:
             if task.done():
@@ -136,9 +146,17 @@ class Consumer:
         # `wait` does not cancel the page: a caller that gives up leaves it to the next call.
         await asyncio.wait({self._next_page, *self._upkeep}, return_when=asyncio.FIRST_COMPLETED)
         if self._next_page.done() and not self._next_page.cancelled():
-            self._unread.extend(self._next_page.result().records)
+            self._receive(self._next_page.result())
             self._next_page = None
         return not self.is_stopped
+
+    def _receive(self, page: Page | LogPage) -> None:
+        self._unread.extend(page.records)
+
+    def _behind(self, record: Record) -> Progress:
+        """Return what is done with `record`, the one in hand."""
+        assert record.offset is not None
+        return Progress(record.offset + 1)
 
     def stop(self) -> None:
         """End the loop when it asks for the next record, or while it waits for one."""
@@ -157,9 +175,10 @@ class Consumer:
         """
         if self._in_hand is None:
             raise ValueError("no record is in hand: ask for one first, and transact once for each")
-        done = _behind(self._in_hand)
-        commit = TxCommit(self._group, self._stream, done, self._lease, self._lease.stream_id)
-        key = f"lease-{self._lease.number}-{self._stream}-{done}"
+        done, lease = self._behind(self._in_hand), self._lease
+        offset, metadata = done
+        commit = TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)
+        key = f"lease-{lease.number}-{offset}-{metadata}"
         receipt = await self._log.transact(appends, [commit], idempotency_key=key, timeout=timeout)
         self._done = self._committed = done
         self._in_hand = None
@@ -183,7 +202,8 @@ class Consumer:
             await self._log.commit_offset(
                 self._group,
                 self._stream,
-                done,
+                done.offset,
+                metadata=done.metadata,
                 lease=self._lease,
                 stream_id=self._lease.stream_id,
                 timeout=timeout,
@@ -195,8 +215,3 @@ async def _end(*tasks: asyncio.Future[Any]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def _behind(record: Record) -> int:
-    assert record.offset is not None
-    return record.offset + 1

@@ -35,6 +35,7 @@ JSON = "application/json"
 MSGPACK = "application/msgpack"
 PROBLEM_JSON = "application/problem+json"
 BATCHES = "application/vnd.cute.batch"
+LOG = "application/vnd.cute.log"
 EVENT_STREAM = "text/event-stream"
 NDJSON = "application/x-ndjson"
 BYTES = "application/octet-stream"
@@ -62,6 +63,8 @@ TOO_OLD = "method_not_allowed"
 GROUP_NAME = re.compile(r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}", re.ASCII)
 STREAM_NAME = re.compile(GROUP_NAME.pattern + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
 """A stream's name. A leading `_` marks the system's streams, which can be read but not created."""
+PATTERN = re.compile(r"[A-Za-z0-9._*-]{1,249}(?:@[0-9*]{1,3})?", re.ASCII)
+"""A stream's name in which `*` may stand for any characters."""
 INDEX_NAME = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 IDEMPOTENCY_KEY = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
 """An idempotency key: visible ASCII, since it is sent in a header."""
@@ -160,6 +163,8 @@ def bytes_from(shape: Mapping[str, Any], name: str) -> bytes | None:
 def json_shape(record: Record) -> dict[str, object]:
     """Return `record` as JSON shows it."""
     shape: dict[str, object] = {"offset": record.offset, "timestamp": record.timestamp}
+    if record.stream is not None:
+        shape = {"stream": record.stream, "index": record.index} | shape
     _put_bytes(shape, "key", record.key)
     _put_bytes(shape, "value", record.value)
     shape["headers"] = dict(record.headers)
@@ -191,7 +196,7 @@ def decode_body(content_type: str, body: bytes) -> Any:
             return msgpack.unpackb(body)
         if kind in (JSON, PROBLEM_JSON):
             return json.loads(body)
-        if kind == BYTES:
+        if kind in (BYTES, LOG):
             return body
     except (ValueError, msgpack.exceptions.UnpackException, RecursionError) as error:
         raise MalformedAnswer(f"not {kind}: {error}") from error

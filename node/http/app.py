@@ -23,6 +23,7 @@ from .answers import add_headers, problem_response
 from .bodies import forget_body
 from .browsers import Browsers, is_preflight
 from .connection import HEAD_BYTES_MAX
+from .feeds import Feeds
 from .forward import Forwarder
 from .history import History
 from .request import Request
@@ -45,6 +46,7 @@ class App:
         self._browsers = Browsers(context)
         self._forwarder = Forwarder()
         self._history = History(context)
+        self._feeds = Feeds(context)
         self._keeping = asyncio.create_task(self._history.run())
         self.server = web.Server(self._answer, request_factory=self._request)  # type: ignore[arg-type]  # it takes our Request
 
@@ -62,6 +64,7 @@ class App:
         request.slot = connection.slot
         request.forwarder = self._forwarder
         request.history = self._history
+        request.feeds = self._feeds
         return request
 
     async def _answer(self, request: Request) -> web.StreamResponse:

@@ -20,6 +20,7 @@ from ..requests.admission.slot import ConnectionSlot
 from ..requests.problems import invalid
 from ..requests.queries import LevelQuery, Query, StreamQuery
 from ..requests.reads.freshness import LEVEL_TIMEOUT_S, check_lag, reach_index, started
+from .feeds import Feeds
 from .history import History
 from .validation import refusal
 
@@ -44,6 +45,7 @@ class Request(web.BaseRequest):
     """The slot of the request's connection."""
     forwarder: Forwarding
     history: History
+    feeds: Feeds
     id: str = ""
     address: str | None = None
     """The route's path template from `routes.py`; None if no route matches."""
@@ -73,6 +75,8 @@ def partitions_of(request: Request, stream: str) -> list[str] | UnsetType:
 # ---- parameters
 
 
+_HEADERS: Final = "header.NAME"
+"""The field of a query that collects all parameters of that form."""
 _PARAMETERS_MAX: Final = 100
 _INLINE_CHARS_MAX: Final = 64 * KiB
 """Longest query parsed on the event loop; some megabytes of escaped bytes take a second."""
@@ -99,6 +103,9 @@ async def read_query(request: Request, wanted: type[Q]) -> Q:
         if name in came:
             raise invalid(name, "this parameter is there twice")
         came[name] = int(text) if name in integers and _INTEGER.fullmatch(text) else text
+    if _HEADERS in wanted.__struct_encode_fields__:
+        named = [name for name in came if name.startswith("header.")]
+        came[_HEADERS] = {name.removeprefix("header."): came.pop(name) for name in named}
     if issubclass(wanted, StreamQuery) and "Cute-Stream-Id" in request.headers:
         came.setdefault("stream_id", request.headers["Cute-Stream-Id"])
     try:

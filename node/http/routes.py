@@ -37,6 +37,7 @@ from ..requests.queries import (
     WorkQuery,
     WriteQuery,
 )
+from ..requests.reads.log_query import LogQuery
 from ..requests.reads.pages import PackedRecord, TextRecord
 from .audited import audited, copied, refused
 from .bodies import Form, read_body, read_form
@@ -59,6 +60,7 @@ from .handlers import (
     tokens,
     tx,
 )
+from .handlers.order import forms, log
 from .request import Request, read_query
 
 
@@ -180,6 +182,7 @@ _TX: Final = Form(tx.JsonTx, tx.MsgpackTx)
 _PAGE: Final = Form(reads.RecordPage[TextRecord], reads.RecordPage[PackedRecord], True)
 _TAKEN: Final = Form(jobs.Jobs[TextRecord], jobs.Jobs[PackedRecord])
 _FOUND: Final = Form(search.SearchPage[TextRecord], search.SearchPage[PackedRecord])
+_LOG: Final = Form(forms.LogPage[forms.TextLogRecord], forms.LogPage[forms.PackedLogRecord])
 
 ROUTES: Final = (
     _read("/v1/streams", streams.list_streams, streams.Streams),
@@ -202,6 +205,7 @@ ROUTES: Final = (
         "POST", _RECORDS, records.append_records, Receipt, _APPEND, query=AppendQuery, needs="write"
     ),
     _read(_RECORDS, reads.read_records, _PAGE, ReadQuery),
+    _read("/v1/log", log.read_log, _LOG, LogQuery),
     _read(_STREAM + "/idempotency/{key}", records.get_receipt, Receipt, Query),
     _read(
         _STREAM + "/keys/{key}", search.get_newest, Form(TextRecord, PackedRecord), search.KeyQuery

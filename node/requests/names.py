@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from ...replication.patterns import is_order
 from .problems import Problem, invalid
 
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
@@ -25,14 +26,23 @@ _NAME: Final = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}"
 GROUP_NAME: Final = re.compile(_NAME, re.ASCII)
 STREAM_NAME: Final = re.compile(_NAME + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
 """The name of a stream, or of one of its partitions."""
+_PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,249}(?:@[0-9*]{1,3})?", re.ASCII)
+PATTERNS_MAX: Final = 5_000
+"""Names and patterns of one read of the one order."""
+WILDCARDS_MAX: Final = 100
+"""Number of `*` in them."""
+ORDER_CHARS_MAX: Final = 1_000
+"""Length of the patterns under which a group has its position."""
 INDEX_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 
 
 def check_names(path: Mapping[str, str], *, writes: bool) -> None:
     """Check the names in a request's path, before anything looks at them. Raises Problem."""
-    for field in ("group", "stream"):
-        if field in path:
-            checked_name(field, path[field], writes=writes)
+    if "group" in path:
+        checked_name("group", path["group"], writes=writes)
+    if "stream" in path:
+        check = checked_position if "group" in path else checked_name
+        check("stream", path["stream"], writes=writes)
     if "index" in path:
         checked_index("index", path["index"])
 
@@ -42,6 +52,28 @@ def checked_index(field: str, name: str) -> str:
     if not INDEX_NAME.fullmatch(name):
         came = name if len(name) <= 64 else name[:63] + "…"
         raise invalid(field, f"came {came!r}, wanted [a-z0-9][a-z0-9._-]{{0,63}}")
+    return name
+
+
+def checked_patterns(field: str, text: str) -> str:
+    """Return patterns of streams, separated by commas. Raises Problem `invalid_request`."""
+    patterns = text.split(",")
+    if len(patterns) > PATTERNS_MAX or text.count("*") > WILDCARDS_MAX:
+        raise invalid(field, f"wanted {PATTERNS_MAX:,} names and {WILDCARDS_MAX} times * at most")
+    for each in patterns:
+        if not _PATTERN.fullmatch(each):
+            wanted = "names of streams with * for any characters, such as orders-*,stock"
+            raise invalid(field, f"came {each[:128]!r}, wanted {wanted}")
+    return text
+
+
+def checked_position(field: str, name: str, *, writes: bool) -> str:
+    """Return the name of a stream, or `@` and patterns for their one order. Raises Problem."""
+    if not is_order(name):
+        return checked_name(field, name, writes=writes)
+    if len(name) > ORDER_CHARS_MAX:
+        raise invalid(field, f"wanted patterns of {ORDER_CHARS_MAX:,} characters at most")
+    checked_patterns(field, name[1:])
     return name
 
 

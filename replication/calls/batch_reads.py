@@ -71,6 +71,8 @@ class BatchReads:
                 if not await self._repaired(stream.id, damage, deadline):
                     raise self._unreadable(stream, damage) from damage
 
+    from_files = _from_files
+
     def _unreadable(self, stream: Stream, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(stream.id, damage.offset)
         found = ", ".join(f"{node}'s is {what}" for node, what in copies.items())

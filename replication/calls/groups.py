@@ -16,6 +16,8 @@ from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
 from ..errors import BatchTooLarge, InvalidRequest, NotReady
+from ..order.order import check_order_level
+from ..patterns import is_order
 from ..rosters import Committer
 from ..state.commands import (
     AcquireLease,
@@ -28,8 +30,9 @@ from ..state.commands import (
 )
 from ..state.groups import describe, unknown_group
 from ..state.machine import StateMachine
+from ..state.order.positions import with_lag
 from ..state.positions import Position, rows_of
-from ..state.stream import stream_number
+from ..state.stream import Stream, stream_number
 from ..types import (
     CommitReceipt,
     DoneJobs,
@@ -89,25 +92,28 @@ class Groups:
         return self._described(name, positions)
 
     def _described(self, name: str, positions: list[tuple[str, Position]]) -> GroupInfo:
-        machine, now = self._machine, self._clocks.log_ms()
         return GroupInfo(
             name,
             [
-                describe(machine.groups, name, found, position, now, machine.applied_index)
+                self._describe(name, found, position)
                 for stream, position in positions
-                if (found := machine.streams.get(stream)) is not None
+                if (found := self._machine.positioned(stream)) is not None
             ],
         )
 
+    def _describe(self, group: str, stream: Stream, position: Position | None) -> GroupPosition:
+        machine, now = self._machine, self._clocks.log_ms()
+        found = describe(machine.groups, group, stream, position, now, machine.applied_index)
+        return with_lag(found, self._reads.order.last_index) if is_order(stream.name) else found
+
     def position(self, group: str, stream: str) -> GroupPosition:
         """Return a position, with `offset` None before a commit. UnknownStream, UnknownGroup."""
-        found = self._reads.find(stream)
-        machine, table = self._machine, self._machine.groups
+        self._reads.check_synced()
+        found = self._machine.positioned(stream) or self._reads.find(stream)
+        table = self._machine.groups
         if group not in table:
             raise unknown_group(group)
-        position = table.find(group, stream)
-        now = self._clocks.log_ms()
-        return describe(table, group, found, position, now, machine.applied_index)
+        return self._describe(group, found, table.find(group, stream))
 
     # ---- writes, on the leader
 
@@ -131,6 +137,8 @@ class Groups:
         self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
     ) -> LeaseGrant:
         """Take or renew the lease on a group's position. UnknownStream, LeaseLost."""
+        if is_order(stream):
+            check_order_level(self._machine)
         command = AcquireLease(group, stream, member, ttl_ms, self._writes.wall_ms())
         return cast("LeaseGrant", await self._writes.call(command, timeout_s))
 
@@ -187,6 +195,8 @@ class Groups:
 
     def command_of(self, commit: OffsetCommit) -> CommitOffset:
         """Build the command; below feature level 2, raise StreamReplaced in apply's place."""
+        if is_order(commit.stream):
+            check_order_level(self._machine)
         stream_id = None
         if commit.stream_id is not None and self._machine.feature_level >= 2:
             stream_id = stream_number(commit.stream_id, self._machine.cluster_id)

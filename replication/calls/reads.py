@@ -23,6 +23,7 @@ from ..errors import (
     stream_replaced,
     unknown_stream,
 )
+from ..order.order import Order
 from ..partitions import partition_name, partitions_of
 from ..raft.core import RaftCore
 from ..search.searches import Searches
@@ -41,6 +42,7 @@ class Reads(BatchReads):
     def __init__(self) -> None:
         super().__init__()
         self.searches: Searches
+        self.order = Order(self)
         self._core: RaftCore
         self._is_closed = False
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -52,6 +54,7 @@ class Reads(BatchReads):
         super().attach(engine)
         self._core = engine.core
         self.searches = Searches(engine.background.indexer, self)
+        self.order.attach(self._machine, self._files)
 
     def close(self) -> None:
         """Refuse the readers that wait for records."""
@@ -298,6 +301,7 @@ class Reads(BatchReads):
 
     def applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""
+        self.order.applied()
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):
                 resolve(waiter)

@@ -236,6 +236,7 @@ class Compactor:
             plan = due_pass(streams, self._log_ms())
             if plan is None:
                 return
+            plan = plan._replace(keeps_places=self._machine.feature_level >= 6)
             keys_max = self._limits.compaction_keys_max
             work = self._pass = PassWork(self._stream_files, plan, keys_max)
         self._run(partial(or_damage, work.step), partial(self._pass_stepped, work))

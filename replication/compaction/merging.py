@@ -75,7 +75,7 @@ class RunWork:
                 self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
             except ValueError:
                 return 0, Outcome.DIFFERS
-            self._merge = Merge(log, run_of(self.run))
+            self._merge = Merge(log, run_of(self.run), keeps_places=self.run.keeps_places)
         size = 0
         if self._merge.made is None:
             assert self._bitmap is not None
@@ -177,7 +177,7 @@ class PassWork:
         size, planned = judged
         if planned is not None:
             self._planned, self._bitmap = planned, BitmapReader(planned.bitmap)
-            self._merge = Merge(log, planned.run)
+            self._merge = Merge(log, planned.run, keeps_places=self.plan.keeps_places)
         return Step(size)
 
     def _make(self) -> Step:
@@ -192,7 +192,8 @@ class PassWork:
         bitmap = pack_bitmap(planned.bitmap)
         end_offset = planned.segments[-1].next_offset
         first_offset = self._merge.first_offset or 0
-        return Step(size, CompactedRun(names, end_offset, bitmap, *made, first_offset))
+        run = CompactedRun(names, end_offset, bitmap, *made, first_offset, self.plan.keeps_places)
+        return Step(size, run)
 
     def hand_over(self) -> Merge | None:
         """Give the finished merge away, to be swapped in."""

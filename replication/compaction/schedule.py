@@ -27,6 +27,8 @@ class Pass(NamedTuple):
     segment_bytes_max: int
     urgency: float
     """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
+    keeps_places: bool = False
+    """As in `CompactedRun`."""
 
 
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:

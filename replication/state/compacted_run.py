@@ -34,6 +34,8 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     """Chain digest that the batch after the run carries."""
     first_offset: Number = 0
     """Offset of the first kept record; 0 if there is none, or an older build does not say."""
+    keeps_places: bool = False
+    """True if merged records keep their places in the one order: from feature level 6 on."""
 
     @property
     def base_offset(self) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from ..errors import LeaseLost, Refused, UnknownGroup, unknown_stream
 from ..levels import FIRST_LEVEL
+from ..patterns import is_order
 from ..types import CommitReceipt, DoneJobs, LeasedJobs, LeaseGrant, TakenJobs
 from .commands import (
     AcquireLease,
@@ -20,6 +21,7 @@ from .file_work import FileWork
 from .groups import GroupTable
 from .jobs.queue import JobQueue, later
 from .kafka.rosters import RosterTable
+from .order.positions import order_as_stream
 from .producers import ProducerTable
 from .recent import Recent
 from .stream import Stream
@@ -27,6 +29,9 @@ from .stream import Stream
 
 class GroupWork(FileWork):
     """The groups and producers, and the log time by which they expire."""
+
+    applied_index: int
+    cluster_id: str | None
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         super().__init__(recent, unwritten_bytes_max)
@@ -47,8 +52,14 @@ class GroupWork(FileWork):
         """Return the time of `command` by which leases are measured."""
         return command.timestamp if self.feature_level < 2 else self.log_time
 
+    def positioned(self, name: str) -> Stream | None:
+        """Return the stream that a group's position names; for the one order, a stand-in."""
+        if is_order(name) and self.feature_level >= 6:
+            return order_as_stream(name, self.applied_index, self.cluster_id)
+        return self.streams.get(name)
+
     def _commit(self, command: CommitOffset, index: int, term: int) -> CommitReceipt | Refused:
-        stream = self.streams.get(command.stream)
+        stream = self.positioned(command.stream)
         if stream is None:
             return unknown_stream(command.stream)
         self.groups.tick(self._lease_time(command))
@@ -58,14 +69,14 @@ class GroupWork(FileWork):
         return refusal or self.groups.commit(command, stream, index, term)
 
     def _acquire(self, command: AcquireLease, index: int, term: int) -> LeaseGrant | Refused:
-        stream = self.streams.get(command.stream)
+        stream = self.positioned(command.stream)
         if stream is None:
             return unknown_stream(command.stream)
         self.groups.tick(self._lease_time(command))
         return self.groups.acquire(command, stream, index, term)
 
     def _release(self, command: ReleaseLease, index: int, term: int) -> Refused | None:
-        if command.stream not in self.streams:
+        if self.positioned(command.stream) is None:
             return unknown_stream(command.stream)
         self.groups.tick(self._lease_time(command))
         return self.groups.release(command)

@@ -34,6 +34,7 @@ from ..errors import (
 )
 from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
+from ..patterns import is_order
 from ..types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp
 from .jobs import JobTable
@@ -128,7 +129,9 @@ class GroupTable:
             if lease is None or lease.id != commit.lease:
                 return self._lost(lease)
             # An attempt that was given up may arrive late, and must not undo a later commit.
-            if position.offset is not None and commit.offset < position.offset:
+            if position.offset is not None and _goes_back(
+                commit, position.offset, position.metadata
+            ):
                 return ConditionFailed(
                     f"under a lease no offset below the committed {position.offset} is taken",
                     actual=position.offset,
@@ -188,6 +191,7 @@ class GroupTable:
             term,
             index,
             stream.identity,
+            position.metadata,
         )
 
     def release(self, command: ReleaseLease) -> Refused | None:
@@ -321,6 +325,13 @@ class GroupTable:
     def load(self, rows: list[Row]) -> None:
         for group, stream, position in rows:
             self.position_table.put(group, stream, position)
+
+
+def _goes_back(commit: CommitOffset, offset: int, metadata: str) -> bool:
+    """Compare a commit with a position; in the one order the metadata counts within an entry."""
+    if commit.offset == offset and is_order(commit.stream):
+        return commit.metadata < metadata
+    return commit.offset < offset
 
 
 def unknown_group(name: str) -> UnknownGroup:

@@ -91,10 +91,13 @@ class StateMachine(StreamWork):
             self.streams, self.producers, self.rosters, lambda: self.append_bytes_max
         )
         self.tokens = TokenTable()
+        self.batch_number = 0
+        """The number that the next batch gets within its entry; 0 below feature level 6."""
 
     def apply(self, index: int, term: int, command: memoryview | None) -> list[Any]:
         """Apply one committed entry and return one result or refusal per command."""
         results = []
+        self.batch_number = 0
         for item in decode_commands(command) if command is not None else ():
             if self.feature_level < 2:
                 self.log_time = max(self.log_time, item.timestamp)
@@ -167,10 +170,14 @@ class StateMachine(StreamWork):
             sequence=sequence,
             chain=stream.chain,
             codec=command.codec,
+            number=self.batch_number,
         )
         if self.feature_level >= 6:
             stream.epochs = stream.epochs.written(term, batch.base_offset)
         begins_segment = stream.add(batch, at)
+        if self.feature_level >= 6:
+            stream.segments.appended_at(index)
+            self.batch_number += 1
         if begins_segment:
             self._drop(stream)
         self.recent.add(stream.id, batch)
@@ -186,14 +193,18 @@ class StateMachine(StreamWork):
 
     def _transact(self, command: Transact, index: int, term: int) -> TransactionReceipt | Refused:
         self.groups.tick(self._lease_time(command))
-        refusal = Trial(self.streams, self.producers, self.groups).refusal_of(command, term)
+        refusal = Trial(self.streams, self.producers, self.groups, self.positioned).refusal_of(
+            command, term
+        )
         if refusal is not None:
             return refusal
         appended = [
             self.write(self.streams[part.stream], part, index, term) for part in command.appends
         ]
         committed = [
-            self.groups.commit(part, self.streams[part.stream], index, term)
+            self.groups.commit(
+                part, self.positioned(part.stream) or self.streams[part.stream], index, term
+            )
             for part in command.commits
         ]
         self._finish_jobs(command.jobs, command.timestamp)
@@ -294,6 +305,7 @@ class StateMachine(StreamWork):
             self._begin_log_time(command.timestamp)
         if self.feature_level < 6 <= command.level:
             self._raise_streams(command.timestamp)
+            self.bound_indexes(index)
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level
 

@@ -141,6 +141,7 @@ class PositionTable:
                 each.lowest.offset(each.by_group, without.get(stream, ())),
             )
             for stream, each in self._streams.items()
+            if stream in streams  # a lag in the one order counts no records
         )
         return max((0, *(end - offset for end, offset in lowest if offset is not None)))
 

@@ -135,6 +135,10 @@ class Recent:
             return found
         return found + following
 
+    def of(self, stream_id: int) -> Sequence[Batch]:
+        """Return the stream's newest batches, without a copy; its file has all before them."""
+        return self._streams.get(stream_id, ())
+
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
         """Return what `read` does, from the newest batches alone."""
         batches = self._streams.get(stream_id)

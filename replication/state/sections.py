@@ -21,6 +21,7 @@ from ...storage.log.log import LogState
 from ...storage.numbers import Number
 from ..epochs import Epochs, FirstEpochs
 from ..levels import FIRST_LEVEL, Level
+from ..patterns import is_order
 from ..raft.members import Config
 from .commands import Timestamp
 from .compacted_run import CompactedRun
@@ -31,6 +32,7 @@ from .jobs import JobRows, sections_of
 from .kafka.held import Held
 from .kafka.rosters import RosterRows, roster_sections
 from .machine import StateMachine
+from .order.removals import RemovalRows
 from .positions import Row as GroupRow
 from .positions import rows_of
 from .producers import ProducerRow, producer_rows
@@ -140,6 +142,7 @@ Section: TypeAlias = (
     | JobRows
     | RosterRows
     | Held
+    | RemovalRows
 )
 _decoder: msgspec.msgpack.Decoder[Section] = msgspec.msgpack.Decoder(Section)
 
@@ -176,6 +179,7 @@ class Snapshot:
         self._held = machine.held.dump()
         self._transactions = machine.transactions.dump()
         self._tokens = machine.tokens.dump()
+        self._removals = machine.removals.dump()
         self._indexes = IndexRows(
             machine.next_index_id,
             [
@@ -213,6 +217,8 @@ class Snapshot:
             yield _encoder.encode(self._indexes)
         if self._tokens:
             yield _encoder.encode(TokenRows(self._tokens))
+        if self._removals is not None:
+            yield _encoder.encode(self._removals)
 
 
 def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogState]:
@@ -222,12 +228,13 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
     producers: list[ProducerRow] = []
     indexes = IndexRows(1, [])
     next_producer_id = 1
-    tables: dict[type[Section], Callable[[list[Any]], None]] = {
+    tables: dict[type[Section], Callable[[Any], None]] = {
         GroupRows: machine.groups.load,
         JobRows: machine.groups.jobs.load,
         RosterRows: machine.rosters.load,
         TransactionRows: machine.transactions.load,
         TokenRows: machine.tokens.load,
+        RemovalRows: machine.removals.load,
     }
     for section in _decoded(sections):
         if isinstance(section, Meta):
@@ -283,7 +290,7 @@ def _check_names(
     """Raise BadCheckpoint for rows of an unknown stream, or two producers of one name."""
     groups = machine.groups
     streams = {*keys, *groups.position_table.streams(), *groups.jobs.streams()}
-    strays = streams - machine.streams.keys()
+    strays = {name for name in streams - machine.streams.keys() if not is_order(name)}
     if strays:
         raise BadCheckpoint(f"keys or positions of {min(strays)}, which is no stream")
     names = [row.name for row in producers if row.name is not None]

@@ -41,6 +41,9 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """Chain digest that the batch after this segment carries."""
     first_offset: int = 0
     """Offset of the first record, if known."""
+    last_index: int = 0
+    """Raft index of the newest append, kept from feature level 6 on. For a segment from before,
+    that of the entry that raised the level."""
 
     @property
     def name(self) -> SegmentName:
@@ -71,6 +74,11 @@ class Segments:
     def count(self) -> int:
         """Number of records in all segments."""
         return sum(row.count for row in self._rows)
+
+    @property
+    def last_index(self) -> int:
+        """A Raft index behind which no segment has a record; see `SegmentRow`."""
+        return self._rows[-1].last_index if self._rows else 0
 
     def rows(self) -> list[SegmentRow]:
         return list(self._rows)
@@ -127,13 +135,21 @@ class Segments:
             size += newest.size_bytes
         self._rows.append(SegmentRow(base_offset, batch.next_offset, size, first_at, at))
 
+    def appended_at(self, index: int) -> None:
+        """Note the Raft index of the batch that was just added."""
+        self._rows[-1] = replace(self._rows[-1], last_index=index)
+
+    def bound_indexes(self, index: int) -> None:
+        """Give `index` to the segments whose `last_index` was not kept."""
+        self._rows = deque(replace(row, last_index=row.last_index or index) for row in self._rows)
+
     def end(self) -> bool:
         """Seal the newest segment, if there is anything in it, and begin an empty one."""
         newest = self.newest()
         if newest is None:
             return False
         end_offset, at = newest.end_offset, newest.last_at
-        self._rows.append(SegmentRow(end_offset, end_offset, 0, at, at))
+        self._rows.append(SegmentRow(end_offset, end_offset, 0, at, at, last_index=self.last_index))
         return True
 
     def row_at(self, offset: int) -> SegmentRow | None:
@@ -171,6 +187,7 @@ class Segments:
                 run.digest,
                 run.bridge,
                 run.first_offset,
+                replaced[-1].last_index,
             )
         ]
         self.size_bytes += run.size_bytes - sum(row.size_bytes for row in replaced)

@@ -28,6 +28,7 @@ from .commands import (
 )
 from .group_work import GroupWork
 from .index_definitions import INDEXES_MAX, IndexDefinition, refusal_to_replace
+from .order.removals import Removals
 from .recent import Recent
 from .stream import Stream, describe
 
@@ -45,6 +46,7 @@ class StreamWork(GroupWork):
         self.next_index_id = 1
         self.index_changes = 0
         """Counter that rises whenever a secondary index or a stream comes or goes."""
+        self.removals = Removals()
 
     def _create_stream(
         self, command: CreateStream, index: int, term: int
@@ -85,6 +87,11 @@ class StreamWork(GroupWork):
             if self.feature_level < 5:
                 stream.epochs = Epochs((Start(0, self.first_epochs.of(name, timestamp), 0),))
 
+    def bound_indexes(self, index: int) -> None:
+        """Take `index` for the newest Raft index of the segments from below feature level 6."""
+        for stream in self.streams.values():
+            stream.segments.bound_indexes(index)
+
     def _make_room(self, config: StreamConfig) -> None:
         self.append_bytes_max = max(self.append_bytes_max, policy.append_bytes(config))
 
@@ -113,6 +120,7 @@ class StreamWork(GroupWork):
             stream = self.streams.pop(name)
             if self.feature_level >= 6:
                 self.first_epochs.note_deleted(name, stream.epochs.of(term), command.timestamp)
+                self.removals.note_deletion(stream, index)
             self.producers.forget_stream(stream.id)
             self.groups.forget_stream(stream.name)
             self._forget_files(stream)
@@ -133,6 +141,8 @@ class StreamWork(GroupWork):
                 high_watermark=stream.next_offset,
             )
         if command.before > stream.log_start_offset:
+            if self.feature_level >= 6:
+                self.removals.note_trim(stream, command.before, index)
             stream.log_start_offset = command.before
             self._drop(stream, keeps_newest=self.feature_level < 2)
             self._trim_files(stream)

@@ -8,7 +8,7 @@ it changes in apply only and forgets by log time and in log order.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
@@ -137,8 +137,13 @@ class Trial:
     """A dry run of a transaction: each part is judged by what those before it would do."""
 
     def __init__(
-        self, streams: Mapping[str, Stream], producers: ProducerTable, groups: GroupTable
+        self,
+        streams: Mapping[str, Stream],
+        producers: ProducerTable,
+        groups: GroupTable,
+        positioned: Callable[[str], Stream | None],
     ) -> None:
+        self._positioned = positioned
         self._streams = streams
         self._producers = producers
         self._groups = groups
@@ -157,7 +162,7 @@ class Trial:
             if refusal is not None:
                 return blame(refusal, "appends", at)
         for at, commit in enumerate(command.commits):
-            stream = self._streams.get(commit.stream)
+            stream = self._positioned(commit.stream)
             if stream is None:
                 return blame(unknown_stream(commit.stream), "commits", at)
             refusal = stream.refusal_of_commit(commit, term)

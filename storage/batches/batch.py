@@ -7,14 +7,16 @@ it is built, so the checksum covers everything but itself.
        0     4  crc             CRC-32C of bytes 4 … size
        4     2  magic           "CL"
        6     1  version         1
-       7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch (codec.py)
+       7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch (codec.py);
+                                16 more if a table of places comes first (places.py)
        8     4  size            bytes of the whole batch, header included
       12     4  count           records in the body
       16     4  span            offsets covered: the next batch begins at base_offset + span
       20     8  base_offset     offset of the first record
       28     8  timestamp       when the leader took it, ms since the epoch; signed
       36     8  max_timestamp   largest record timestamp, ms since the epoch; signed
-      44     8  term            Raft term, 0 outside of a cluster
+      44     4  term            Raft term, 0 outside of a cluster
+      48     4  number          of the batch in its Raft entry, from 0; 0 below feature level 6
       52     8  index           Raft index, 0 outside of a cluster
       60     8  producer_id     2**64 - 1: none
       68     4  producer_epoch
@@ -41,6 +43,7 @@ from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer
 from .codec import CODEC_NONE, unpack
 from .packed_rows import PackedRows
+from .places import CODEC_PLACED, PlacedRun, decode_places, without_places
 from .record import Row, StoredRecord, decode_rows, decode_sparse_rows
 
 BATCH_HEADER_SIZE: Final = 96
@@ -62,7 +65,8 @@ _MANY: Final = 4
 
 _CRC = struct.Struct("<I")
 _REST = struct.Struct("<HBBIIIQqqQQQIQ16s")
-_HEADER = struct.Struct("<IHBBIIIQqqQQQIQ16s")
+_HEADER = struct.Struct("<IHBBIIIQqqI4xQQIQ16s")
+_NUMBER = struct.Struct("<48xI")
 assert _HEADER.size == BATCH_HEADER_SIZE == _CRC.size + _REST.size
 
 
@@ -99,6 +103,18 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     @property
     def next_offset(self) -> int:
         return self.base_offset + self.span
+
+    @property
+    def number(self) -> int:
+        """The number of the batch within its Raft entry."""
+        number: int = _NUMBER.unpack_from(self.data)[0]
+        return number
+
+    def places(self) -> Sequence[PlacedRun]:
+        """Return the runs of offsets that were appended together. Raises CorruptBatch."""
+        if self.codec & CODEC_PLACED:
+            return decode_places(self.body, self.base_offset, self.span)
+        return ((self.base_offset + self.span, self.index, _NUMBER.unpack_from(self.data)[0]),)
 
     @property
     def is_dense(self) -> bool:
@@ -220,6 +236,7 @@ def build_batch(
     sequence: int = 0,
     chain: bytes = CHAIN_START,
     codec: int = CODEC_NONE,
+    number: int = 0,
 ) -> Batch:
     """Build a batch around `body`, which holds `count` records as `encode_records` packs them.
 
@@ -253,7 +270,7 @@ def build_batch(
     )
     assert len(chain) == len(CHAIN_START)
     try:
-        rest = _REST.pack(*fields)
+        rest = _REST.pack(*fields[:9], term | number << 32, *fields[10:])
     except struct.error as error:
         raise ValueError(f"batch header: {error}") from error
     crc = crc32c(body, crc32c(rest))
@@ -309,6 +326,23 @@ def repacked(batch: Batch, body: Buffer) -> Batch:
     """Return the batch uncompressed and without its producer; `body` is `batch.unpacked()`."""
     return build_batch(
         body,
+        count=batch.count,
+        span=batch.span,
+        base_offset=batch.base_offset,
+        timestamp=batch.timestamp,
+        max_timestamp=batch.max_timestamp,
+        term=batch.term,
+        index=batch.index,
+        chain=batch.chain,
+        number=batch.number,
+    )
+
+
+def unplaced(batch: Batch) -> Batch:
+    """Return a placed batch without its table, as clients understand it."""
+    return build_batch(
+        without_places(batch.body),
+        codec=batch.codec & ~CODEC_PLACED,
         count=batch.count,
         span=batch.span,
         base_offset=batch.base_offset,

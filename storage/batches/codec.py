@@ -16,6 +16,7 @@ from ..errors import CorruptBatch, UnpacksTooLarge
 from ..filesystem import Buffer
 from .compression import lz4, unpack_lz4, unpack_zstd, zstd
 from .kafka import unpack_kafka
+from .places import CODEC_PLACED, without_places
 
 CODEC_NONE: Final = 0
 CODEC_ZSTD: Final = 1
@@ -35,6 +36,8 @@ def codec_name(codec: int) -> str:
     """Return the name of `codec`, a number as text if this version does not know it."""
     if codec == CODEC_KAFKA:
         return "kafka"
+    if codec - CODEC_PLACED in CODECS.values():
+        codec -= CODEC_PLACED
     return next((name for name, known in CODECS.items() if known == codec), str(codec))
 
 
@@ -65,4 +68,6 @@ def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
         return unpack_lz4(body, bytes_max)
     if codec == CODEC_KAFKA:
         return unpack_kafka(body, bytes_max)
+    if codec - CODEC_PLACED in CODECS.values():
+        return unpack(codec - CODEC_PLACED, without_places(body), bytes_max)
     raise CorruptBatch(None, 0, f"unknown codec {codec}")

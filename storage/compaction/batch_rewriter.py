@@ -11,6 +11,8 @@ equal bitmap give equal bytes on every node:
 - A new batch is compressed like the last one it comes from. Another version of the library may give
   other bytes: a replica compares its result with the leader's, and fetches that if they differ.
 - A Kafka batch is never merged with others, and its kept records stay as the client sent them.
+- With `keeps_places` a kept record keeps its place in the one order (`places.py`). Without, it
+  gets that of the last batch that it is merged with, as in builds below feature level 6.
 - A hole goes to the batch of the next record; where there is none, to a batch without records.
 """
 
@@ -20,6 +22,7 @@ from collections.abc import Iterator
 
 from ..batches.batch import Batch, build_batch, rechained
 from ..batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from ..batches.places import CODEC_PLACED, PlacedRun, with_places
 from ..batches.record import Row, SparseRow, encode_rows, encode_sparse_rows
 from ..filesystem import Buffer
 from .kafka_batches import kept_of
@@ -33,7 +36,7 @@ _ROW_BYTES = 16
 class BatchRewriter:
     """A rewriter that takes batches in order and yields those to write in their place."""
 
-    def __init__(self, base_offset: int, chain: bytes) -> None:
+    def __init__(self, base_offset: int, chain: bytes, *, keeps_places: bool = False) -> None:
         self.count = 0
         """The number of records kept so far."""
         self.first_offset: int | None = None
@@ -48,6 +51,11 @@ class BatchRewriter:
         self._last: Batch | None = None
         """The newest input batch that reaches into that range."""
         self._timestamp = 0
+        self._keeps_places = keeps_places
+        self._runs: list[PlacedRun] = []
+        """The places of the kept records of that range."""
+        self._place = 0, 0
+        """Raft index and number at the end of that range."""
 
     def add(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
         """Take the next batch; `bitmap` has a byte for each of its records."""
@@ -57,7 +65,7 @@ class BatchRewriter:
             yield from self._keep_kafka(batch, bitmap)
             return
         is_whole = batch.count > 0 and 0 not in bitmap
-        if is_whole and (batch.size >= PASSED_BYTES_MIN or batch.codec != CODEC_NONE):
+        if is_whole and (batch.size >= PASSED_BYTES_MIN or _codec_of(batch) != CODEC_NONE):
             yield from self._close(batch.base_offset)
             self.count += batch.count
             if self.first_offset is None:
@@ -67,10 +75,14 @@ class BatchRewriter:
             return
         if 1 in bitmap:
             offsets, rows = batch.rows()
+            runs = iter(batch.places())
+            run = next(runs)
             for offset, row, is_kept in zip(offsets, rows, bitmap, strict=True):
                 if is_kept:
-                    yield from self._take(offset, row, batch)
-        self._note(batch)
+                    while run[0] <= offset:
+                        run = next(runs)
+                    yield from self._take(offset, row, batch, run[1:])
+        self._note(batch, (batch.index, batch.number))
         self._end_offset = batch.next_offset
 
     def _keep_kafka(self, batch: Batch, bitmap: Buffer) -> Iterator[Batch]:
@@ -88,16 +100,17 @@ class BatchRewriter:
         """Yield the last batch, if any offsets are still uncovered."""
         yield from self._close(self._end_offset)
 
-    def _take(self, offset: int, row: Row, batch: Batch) -> Iterator[Batch]:
+    def _take(self, offset: int, row: Row, batch: Batch, place: tuple[int, int]) -> Iterator[Batch]:
         size = _size(row)
         is_large = size >= MERGED_BYTES
         if is_large or (self._rows and self._size + size > MERGED_BYTES):
             if offset > batch.base_offset:
-                self._note(batch)
+                self._note(batch, place)
             # A large record gets a batch of its own: an added timestamp or offset could push
             # it over BATCH_BYTES_MAX.
             yield from self._close(offset)
-        self._note(batch)
+        self._note(batch, place)
+        self._reach(offset + 1)
         if self.first_offset is None:
             self.first_offset = offset
         self._rows.append((offset, batch.timestamp, row))
@@ -106,10 +119,19 @@ class BatchRewriter:
         if is_large:
             yield from self._close(offset + 1)
 
-    def _note(self, batch: Batch) -> None:
+    def _note(self, batch: Batch, place: tuple[int, int]) -> None:
         if self._last is None:
             self._timestamp = batch.timestamp
-        self._last = batch
+        self._last, self._place = batch, place
+
+    def _reach(self, end_offset: int) -> None:
+        """Give the offsets that no run has yet, up to `end_offset`, the current place."""
+        runs = self._runs
+        if runs and runs[-1][1:] == self._place:
+            runs.pop()
+        elif runs and runs[-1][0] == end_offset:
+            return
+        runs.append((end_offset, *self._place))
 
     def _close(self, end_offset: int) -> Iterator[Batch]:
         """Yield the batch under construction, ending before `end_offset`."""
@@ -118,11 +140,16 @@ class BatchRewriter:
         if end_offset == base_offset:
             return
         assert last is not None
+        self._reach(end_offset)
+        runs, self._runs = self._runs, []
         timestamp = rows[0][1] if rows else self._timestamp
         span = end_offset - base_offset
         newest = max((each if row[3] is None else row[3] for _, each, row in rows), default=0)
         body = _body(rows, base_offset, timestamp, is_dense=len(rows) == span)
-        codec, body = pack(CODEC_NONE if last.codec == CODEC_KAFKA else last.codec, body)
+        codec, body = pack(CODEC_NONE if last.codec == CODEC_KAFKA else _codec_of(last), body)
+        _, index, number = runs[-1] if self._keeps_places else (0, last.index, last.number)
+        if self._keeps_places and len(runs) > 1:
+            codec, body = codec | CODEC_PLACED, with_places(runs, base_offset, body)
         yield self._out(
             build_batch(
                 body,
@@ -133,7 +160,8 @@ class BatchRewriter:
                 timestamp=timestamp,
                 max_timestamp=max(timestamp, newest) if rows else timestamp,
                 term=last.term,
-                index=last.index,
+                index=index,
+                number=number,
                 chain=self.chain,
             )
         )
@@ -141,6 +169,10 @@ class BatchRewriter:
     def _out(self, batch: Batch) -> Batch:
         self.chain = batch.digest()
         return batch
+
+
+def _codec_of(batch: Batch) -> int:
+    return batch.codec & ~CODEC_PLACED
 
 
 def _body(

@@ -53,6 +53,7 @@ def kept_of(batch: Batch, bitmap: Buffer, base_offset: int, chain: bytes) -> Bat
         max_timestamp=batch.max_timestamp,
         term=batch.term,
         index=batch.index,
+        number=batch.number,
         chain=chain,
     )
 

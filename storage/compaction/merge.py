@@ -54,7 +54,7 @@ class Made(NamedTuple):
 class Merge:
     """The merge of one run into a new segment. Only one may be under way per log."""
 
-    def __init__(self, log: Log, run: Run) -> None:
+    def __init__(self, log: Log, run: Run, *, keeps_places: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""
         self.run = run
         self.made: Made | None = None
@@ -62,6 +62,7 @@ class Merge:
         self.records_before = 0
         """The number of the run's records read so far."""
         self._log = log
+        self._keeps_places = keeps_places
         self._cursor = VerifyCursor(run.base_offset, swaps=log.swaps)
         self._rewriter: BatchRewriter | None = None
         self._writer = log.new_segment(SegmentName(run.base_offset, run.generation))
@@ -80,7 +81,9 @@ class Merge:
         self._cursor, batches = read_verified(log, self._cursor, bytes_max, end=end_offset)
         self.records_before += sum(batch.count for batch in batches)
         if self._rewriter is None:
-            self._rewriter = BatchRewriter(self.run.base_offset, batches[0].chain)
+            self._rewriter = BatchRewriter(
+                self.run.base_offset, batches[0].chain, keeps_places=self._keeps_places
+            )
         written = [out for batch in batches for out in self._rewriter.add(batch, bitmap(batch))]
         is_last = self._cursor.offset == end_offset
         if is_last:

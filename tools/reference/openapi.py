@@ -17,6 +17,9 @@ from msgspec import UnsetType, inspect
 from cute_logger.node.http.answers import PROBLEM
 from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK, Form
 from cute_logger.node.http.handlers import events, health
+from cute_logger.node.http.handlers.order.events import LogHeartbeat
+from cute_logger.node.http.handlers.order.forms import LOG
+from cute_logger.node.http.handlers.order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
 from cute_logger.node.http.handlers.tx import transact
@@ -136,7 +139,7 @@ def _parameter(place: str, name: str, text: str, schema: Json, *, required: bool
 def _request_headers(route: Route) -> Iterator[str]:
     if route.handler in (append_records, transact):
         yield "Idempotency-Key"
-    if route.handler == read_records:
+    if route.handler in (read_records, read_log):
         yield "Last-Event-ID"
     if route.query is not None:
         if issubclass(route.query, StreamQuery):
@@ -184,6 +187,9 @@ def _success(route: Route, status: HTTPStatus) -> Json:
     if form.takes_batches:
         answer["headers"] |= _headers(OF_BATCHES)
         answer["content"] |= {kind: {"schema": {"type": "string"}} for kind in events.FORMS}
+    if route.handler == read_log:
+        kinds = *events.FORMS, LOG
+        answer["content"] |= {kind: {"schema": {"type": "string"}} for kind in kinds}
     return answer
 
 
@@ -244,7 +250,7 @@ class Problem(Facts, kw_only=True):
 
 def _schemas() -> Json:
     """Return the schemas of all bodies and answers, and of what is in them."""
-    kinds: list[Any] = [Problem, events.Gap, events.Heartbeat]
+    kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat]
     for route in ROUTES:
         for kind in (route.body, route.answer):
             if isinstance(kind, Form):

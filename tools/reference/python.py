@@ -25,6 +25,8 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "Answers": (
         client.Receipt,
         client.Page,
+        client.LogPage,
+        client.LogGap,
         client.SearchPage,
         client.StreamInfo,
         client.IndexInfo,

@@ -126,6 +126,7 @@ class PointInTimeRestore:
                 continue
             key = keys.get((number, batch.base_offset))
             command = _append(batch, stream.name, key)
+            machine.batch_number = batch.number
             appended = machine.write(stream, command, batch.index, batch.term)
             if key is not None:
                 stream.keys.remember(key, appended, machine.log_time)

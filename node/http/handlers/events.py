@@ -8,7 +8,7 @@
 What fails before the first byte is an ordinary problem. After that every record of the range is
 sent or lies in a gap, in order, until the stream ends: at `until` or `limit`, by an error, because
 the client goes or takes nothing any more, or because the node stops. A client that wants more asks
-again behind its last offset.
+again behind its last offset. Reads that have caught up share a feed (`feeds.py`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import asyncio
 import logging
 import math
 import re
-from collections.abc import Callable, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from typing import Final, Literal, TypeAlias
 
 import msgspec
@@ -30,7 +31,6 @@ from ....replication.errors import (
     check_range,
 )
 from ....replication.types import StreamInfo
-from ....storage.batches.record import StoredRecord
 from ...requests.admission.turns import bytes_us, page_us
 from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery
@@ -38,6 +38,7 @@ from ...requests.reads.freshness import before_refusing, with_stream
 from ...requests.reads.pages import Page, TextRecord, as_text, end_offset, first_offset, read_page
 from ..answers import accepted, begin, delivering
 from ..bodies import BATCHES, JSON, MSGPACK
+from ..feeds import Seat
 from ..request import Request, reach_level, waiting
 
 logger = logging.getLogger(__name__)
@@ -65,7 +66,7 @@ class Heartbeat(msgspec.Struct):
 HEARTBEAT_S: Final = 5.0
 """Longest time without an event."""
 _PAGE_BYTES: Final = 256 * KiB
-_PAGE_RECORDS: Final = 1_000
+PAGE_RECORDS: Final = 1_000
 """Limit of the records that one open read holds at a time."""
 _PIECE_BYTES: Final = 64 * KiB
 _BUSY_S: Final = 0.02
@@ -115,23 +116,30 @@ async def follow_records(
 ) -> web.StreamResponse:
     """Answer with a stream of events; `wait_ms` is ignored.
 
-    The consistency level holds at the start. Refusals before the first byte are raised, and so is
-    ConnectionResetError if the client stops reading.
+    The consistency level holds at the start. Raises as `answer_open` does.
     """
     await reach_level(request, query)
     info = await with_stream(request.context, name, query.stream_id)
     start = await _start(request, info, query)
-    stream = EventStream(request, info, query, media_type, start)
+    return await answer_open(request, EventStream(request, info, query, media_type, start))
+
+
+async def answer_open(request: Request, read: OpenRead) -> web.StreamResponse:
+    """Run an open read to its end.
+
+    Refusals before the first byte are raised, and so is ConnectionResetError if the client stops
+    reading.
+    """
     try:
         with waiting(request):
-            await stream.run()
+            await read.run()
     except Exception as error:
-        if not stream.response.prepared or isinstance(error, ConnectionError):
+        if not read.response.prepared or isinstance(error, ConnectionError):
             raise
-        await stream.fail(error)
+        await read.fail(error)
     async with delivering(request):
-        await stream.response.write_eof()
-    return stream.response
+        await read.response.write_eof()
+    return read.response
 
 
 async def _start(request: Request, info: StreamInfo, query: ReadQuery) -> int:
@@ -157,42 +165,45 @@ def _resumed(request: Request) -> int | None:
     return int(given) + 1
 
 
-class EventStream:
-    """One open read: `run` until it ends, `fail` if that was an error."""
+class OpenRead(ABC):
+    """One open read: `run` until it ends, `fail` if that was an error. It is a `feeds.Source`."""
 
-    def __init__(
-        self,
-        request: Request,
-        info: StreamInfo,
-        query: ReadQuery,
-        media_type: str,
-        start: int,
-    ) -> None:
-        self.response = web.StreamResponse(
-            headers={"Content-Type": media_type, "Cute-Stream-Id": info.id}
-        )
-        self._request = request
+    def __init__(self, request: Request, limit: int, media_type: str, start: int, end: int) -> None:
+        self.response = web.StreamResponse(headers={"Content-Type": media_type})
+        self.request = request
+        self.position = start
+        """The point up to which every record was sent, did not match, or is gone."""
         self._context = request.context
-        self._stream = info
-        self._query = query
         self._encode = FORMS[media_type]
-        self._offset = start
-        """Offset below which every record was sent, did not match, or is gone."""
-        self._end = end_offset(query)
-        self._records_left = query.limit if "limit" in request.parameters else INTEGER_MAX
+        self._end = end
+        self._records_left = limit if "limit" in request.parameters else INTEGER_MAX
+        self._is_endless = self._end == self._records_left == INTEGER_MAX
         self._beat_at = 0.0
 
+    @property
+    @abstractmethod
+    def feed_key(self) -> Hashable:
+        """A value that is equal for all reads that get the same events from the same position."""
+
+    @abstractmethod
+    async def _step(self) -> bool:
+        """Send the next page, waiting until a heartbeat is due; return whether it has caught up."""
+
+    @abstractmethod
+    def heartbeat(self, position: int) -> bytes: ...
+
+    @abstractmethod
+    async def wait(self, position: int, timeout_s: float) -> None: ...
+
+    @abstractmethod
+    async def events(self, position: int, end: int) -> tuple[bytes, int] | None: ...
+
     async def run(self) -> None:
-        await begin(self._request, self.response)
+        await begin(self.request, self.response)
         await self._beat()
-        while self._offset < self._end and self._records_left > 0:
-            page = await self._read()
-            if page is not None:
-                try:
-                    await self._send(page)
-                finally:
-                    self._context.answers.give_back(page.held_bytes)
-            del page  # not to hold it while the next one is waited for
+        while self.position < self._end and self._records_left > 0:
+            if await self._step() and self._is_endless:
+                await self._be_fed()
             if _now() >= self._beat_at:
                 await self._beat()
             await asyncio.sleep(0)
@@ -200,39 +211,31 @@ class EventStream:
     async def fail(self, error: Exception) -> None:
         """Send the error as the last event, unless it is only that the node stops."""
         problem = problem_of(error, writes=False)
-        request_id = self._request.id
+        request_id = self.request.id
         if not isinstance(error, Problem | ReplicationError):
             logger.exception("request failed", extra={"request_id": request_id})
         if problem.code != "shutting_down":
             await self._write(self._encode("error", describe(problem, request_id)))
 
-    async def _read(self) -> Page | None:
-        """Return the next page, waiting until a heartbeat is due; None if the caller must try
-        again."""
-        limit = min(self._records_left, _PAGE_RECORDS)
-        wanted = msgspec.structs.replace(self._query, limit=limit, max_bytes=INTEGER_MAX)
-        count = min(self._info().high_watermark - self._offset, limit)
-        if count > 0:
-            await self._context.turns.take(self._request.slot.share, page_us(count))
-        bytes_max = min(self._query.max_bytes, _PAGE_BYTES)
-        wait_ms = max(0, math.ceil((self._beat_at - _now()) * 1000))
+    @property
+    def _beat_in_s(self) -> float:
+        """The time that a step may wait for records; an endless read waits in a feed instead."""
+        return 0 if self._is_endless else max(0, self._beat_at - _now())
+
+    async def _be_fed(self) -> None:
+        request = self.request
+        seat = Seat(request, request.caller, self.position)
         try:
-            return await read_page(
-                self._context,
-                self._stream,
-                wanted,
-                self._offset,
-                bytes_max=bytes_max,
-                wait_ms=wait_ms,
-            )
-        except OffsetTrimmed:
-            go_on = self._skip_trimmed
-        except Problem as problem:
-            if problem.code != "throttled":
-                raise
-            go_on = self._wait_in_line
-        await go_on()  # the error is gone by now, and with it what had been read
-        return None
+            await request.feeds.follow(self.feed_key, self, seat, HEARTBEAT_S)
+            if seat.position != self.position:
+                self.position, self._beat_at = seat.position, _now() + HEARTBEAT_S
+            if seat.held_bytes:
+                async with delivering(request):
+                    await request.writer.drain()
+        finally:
+            self._context.answers.give_back(seat.held_bytes)
+        if pause_s := request.caller.wait_s():
+            await asyncio.sleep(pause_s)
 
     async def _wait_in_line(self) -> None:
         """Wait before the next try; while the answer budget is full, open reads retry one at a
@@ -245,42 +248,109 @@ class EventStream:
             except TimeoutError:
                 await self._beat()
 
-    async def _send(self, page: Page) -> None:
-        await self._send_records(page.records)
-        self._offset = page.next_offset
-        self._records_left -= len(page.records)
+    async def _beat(self) -> None:
+        await self._write(self.heartbeat(self.position))
 
-    async def _send_records(self, records: list[StoredRecord]) -> None:
+    async def _write_all(self, events: Iterable[bytes]) -> None:
         piece = bytearray()
-        for record in records:
-            piece += self._encode("record", as_text(record))
+        for event in events:
+            piece += event
             if len(piece) >= _PIECE_BYTES:
                 await self._write(bytes(piece))
                 piece.clear()
         if piece:
             await self._write(bytes(piece))
 
-    async def _skip_trimmed(self) -> None:
-        offset = min(self._info().log_start_offset, self._end)
-        await self._write(self._encode("gap", Gap(self._offset, offset)))
-        self._offset = offset
-
-    async def _beat(self) -> None:
-        beat = Heartbeat(self._info().high_watermark, self._offset)
-        await self._write(self._encode("heartbeat", beat))
-
     async def _write(self, events: bytes) -> None:
-        async with delivering(self._request):
+        async with delivering(self.request):
             await self.response.write(events)
         self._beat_at = _now() + HEARTBEAT_S
-        caller = self._request.caller
+        caller = self.request.caller
         caller.charge(len(events))
         if pause_s := caller.wait_s():
             await asyncio.sleep(pause_s)
-        await self._context.turns.take(self._request.slot.share, bytes_us(len(events)))
+        await self._context.turns.take(self.request.slot.share, bytes_us(len(events)))
+
+
+class EventStream(OpenRead):
+    """One open read of a stream. Its position is an offset."""
+
+    def __init__(
+        self,
+        request: Request,
+        info: StreamInfo,
+        query: ReadQuery,
+        media_type: str,
+        start: int,
+    ) -> None:
+        super().__init__(request, query.limit, media_type, start, end_offset(query))
+        self.response.headers["Cute-Stream-Id"] = info.id
+        self._stream = info
+        self._query = query
+
+    @property
+    def feed_key(self) -> Hashable:
+        return self._encode, self._stream.id, self._query.key
+
+    async def _step(self) -> bool:
+        limit = min(self._records_left, PAGE_RECORDS)
+        count = min(self._info().high_watermark - self.position, limit)
+        if count > 0:
+            await self._context.turns.take(self.request.slot.share, page_us(count))
+        wait_ms = math.ceil(1000 * self._beat_in_s)
+        try:
+            page = await self._read(self.position, self._end, limit, wait_ms)
+        except OffsetTrimmed:
+            go_on = self._skip_trimmed
+        except Problem as problem:
+            if problem.code != "throttled":
+                raise
+            go_on = self._wait_in_line
+        else:
+            try:
+                await self._write_all(self._records(page))
+            finally:
+                self._context.answers.give_back(page.held_bytes)
+            self.position = page.next_offset
+            self._records_left -= len(page.records)
+            return page.next_offset >= page.result.high_watermark
+        await go_on()  # the error is gone by now, and with it what had been read
+        return False
+
+    async def _read(self, start: int, end: int, limit: int, wait_ms: int = 0) -> Page:
+        until = msgspec.UNSET if end == INTEGER_MAX else end
+        query = ReadQuery(
+            offset=start, key=self._query.key, until=until, limit=limit, max_bytes=INTEGER_MAX
+        )
+        size = min(self._query.max_bytes, _PAGE_BYTES)
+        return await read_page(
+            self._context, self._stream, query, start, bytes_max=size, wait_ms=wait_ms
+        )
+
+    def _records(self, page: Page) -> Iterator[bytes]:
+        return (self._encode("record", as_text(record)) for record in page.records)
+
+    async def _skip_trimmed(self) -> None:
+        offset = min(self._info().log_start_offset, self._end)
+        await self._write(self._encode("gap", Gap(self.position, offset)))
+        self.position = offset
 
     def _info(self) -> StreamInfo:
         return self._context.live_replica().reads.stream(self._stream.name, self._stream.id)
+
+    # ---- as the source of a feed
+
+    def heartbeat(self, position: int) -> bytes:
+        return self._encode("heartbeat", Heartbeat(self._info().high_watermark, position))
+
+    async def wait(self, position: int, timeout_s: float) -> None:
+        if position == self._info().high_watermark:
+            await self._context.live_replica().reads.wait_changed([self._stream.name], timeout_s)
+
+    async def events(self, position: int, end: int) -> tuple[bytes, int]:
+        page = await self._read(position, end, PAGE_RECORDS)
+        self._context.answers.give_back(page.held_bytes)
+        return b"".join(self._records(page)), page.next_offset
 
 
 def _now() -> float:

@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ....replication.errors import UnknownGroup
 from ....replication.limits import LIMITS
+from ....replication.patterns import is_order
 from ....replication.state.groups import unknown_group
 from ....replication.types import GroupInfo, OffsetCommit
 from ...requests.admission.access import Caller
@@ -26,6 +27,7 @@ TTL_MS_DEFAULT: Final = 30_000
 TTL_MS_MAX: Final = 24 * 3600 * 1000
 
 Member: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
+Metadata: TypeAlias = Annotated[str, Meta(max_length=256)]
 LeaseNumber: TypeAlias = Count | UnsetType | None
 """A lease's number; missing and null mean the same."""
 
@@ -38,6 +40,8 @@ class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
     open: Annotated[list[Count], Meta(max_length=LIMITS["open_jobs"].most)] | UnsetType = UNSET
     """Ascending offsets below `offset` of records that are not done; workers get them. Needs
     `lease`, and ends that lease."""
+    metadata: Metadata = ""
+    """Text to keep with the offset."""
 
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -74,10 +78,12 @@ async def put_offset(request: Request, query: WriteQuery, body: CommitBody) -> w
     """
     group, stream = _names(request)
     lease = lease_number(body.lease)
-    commit = OffsetCommit(group, stream, body.offset, lease, body.stream_id)
+    commit = OffsetCommit(group, stream, body.offset, lease, body.stream_id, body.metadata)
     replica, timeout_s = request.context.live_replica(), query.timeout_ms / 1000
     if isinstance(body.open, UnsetType):
         return answer(request, await replica.groups.commit_offset(commit, timeout_s=timeout_s))
+    if is_order(stream):
+        raise invalid("open", "workers share one stream, not the one order")
     if lease is None:
         raise invalid("lease", "this field is needed with open")
     if any(low >= high for low, high in pairwise([*body.open, body.offset])):
@@ -141,7 +147,8 @@ async def get_offset(request: Request, query: StreamQuery) -> web.Response:
     group, stream = _names(request)
     await reach_level(request, query)
     context = request.context
-    await with_stream(context, stream, query.stream_id)
+    if not is_order(stream):
+        await with_stream(context, stream, query.stream_id)
     find = partial(context.live_replica().groups.position, group, stream)
     position = await find_or_catch_up(context, find, UnknownGroup)
     return answer(request, position)

@@ -13,14 +13,14 @@ from msgspec import UNSET, Meta, UnsetType
 from ....replication.types import Append, DoneJobs, OffsetCommit, Transaction
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
-from ...requests.names import checked_name
+from ...requests.names import checked_name, checked_position
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, WriteQuery
 from ...requests.writes.compression import compressed
 from ...stream_settings import RECORDS_MAX
 from ..answers import answer
 from ..request import Request
-from .groups import LeaseNumber, lease_number
+from .groups import LeaseNumber, Metadata, lease_number
 from .records import (
     JsonAppend,
     MsgpackAppend,
@@ -49,6 +49,8 @@ class CommitPart(msgspec.Struct, forbid_unknown_fields=True):
     """Offset below which all records are done."""
     lease: LeaseNumber = UNSET
     stream_id: str | None = None
+    metadata: Metadata = ""
+    """Text to keep with the offset."""
 
 
 class JobsPart(msgspec.Struct, forbid_unknown_fields=True):
@@ -143,12 +145,14 @@ def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
     for at, part in enumerate(parts):
         with _blamed_on("commits", at):
             checked_name("group", part.group, writes=True)
-            checked_name("stream", part.stream, writes=True)
+            checked_position("stream", part.stream, writes=True)
             if (part.group, part.stream) in places:
                 raise invalid("stream", "this group commits this stream above already")
         places.add((part.group, part.stream))
         lease = lease_number(part.lease)
-        commits.append(OffsetCommit(part.group, part.stream, part.offset, lease, part.stream_id))
+        commits.append(
+            OffsetCommit(part.group, part.stream, part.offset, lease, part.stream_id, part.metadata)
+        )
     return commits
 
 

@@ -7,6 +7,7 @@ from typing import Final
 
 from ....replication.errors import UnknownGroup
 from ....replication.partitions import split_partition
+from ....replication.patterns import is_order
 from ....replication.rosters import Committer
 from ....replication.types import OffsetCommit
 from ..calls import Call, each_once
@@ -162,6 +163,7 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
         }
         for each in positions
         if (each.offset is not None or each.negative_offset)
+        and not is_order(each.stream)
         and call.caller.may("read", stream=each.stream)
     }
 

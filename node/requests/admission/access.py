@@ -27,6 +27,7 @@ from typing import Final
 
 from ....replication.errors import NotReady
 from ....replication.partitions import whole_of
+from ....replication.patterns import is_order
 from ....replication.replica import Replica
 from ....replication.state.tokens import Role, Token
 from ...config import ConfigError, NodeConfig
@@ -245,4 +246,6 @@ def root_tokens(config: NodeConfig) -> list[str]:
 
 
 def _is_named(names: re.Pattern[str], name: str) -> bool:
+    if is_order(name):  # a token's pattern that matches a pattern's text matches all that it does
+        return all(_is_named(names, each) for each in name[1:].split(","))
     return not name.startswith("_") and names.match(whole_of(name)) is not None

@@ -23,9 +23,10 @@ from ....common.units import KiB
 from ....replication.errors import BeyondHighWatermark
 from ....replication.search.parts import size_of
 from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked
+from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked, unplaced
 from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ....storage.batches.kafka import kept_kafka_batch
+from ....storage.batches.places import CODEC_PLACED
 from ....storage.batches.record import StoredRecord
 from ....storage.filesystem import Buffer
 from ..admission.context import Context
@@ -188,8 +189,10 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         if left <= 0 or page.next_offset >= end:
             return
         if batch.codec == CODEC_KAFKA:
-            batch = repacked(batch, await _unpacked(batch))
+            batch = repacked(batch, await unpacked(batch))
             hold(context, page, batch.size)
+        elif batch.codec & CODEC_PLACED:
+            batch = unplaced(batch)
         size += batch.size
         if page.batches and size > bytes_max:
             return
@@ -198,7 +201,8 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         page.next_offset = min(batch.next_offset, end)
 
 
-async def _unpacked(batch: Batch) -> Buffer:
+async def unpacked(batch: Batch) -> Buffer:
+    """Return the batch's unpacked body, from another thread if that may take long."""
     if batch.codec == CODEC_KAFKA and (
         batch.count > _ON_LOOP_ROWS or kept_kafka_batch(batch.body).compression
     ):
@@ -219,7 +223,7 @@ async def take_batches(
     """
     share, worked_s, uncounted, has_room = Share(), 0.0, 0, True
     for batch in batches:
-        body = batch.body if batch.codec == CODEC_NONE else await _unpacked(batch)
+        body = batch.body if batch.codec == CODEC_NONE else await unpacked(batch)
         size = BATCH_HEADER_SIZE + len(body)
         if page.scanned_bytes and page.scanned_bytes + size > bytes_max:
             has_room = False

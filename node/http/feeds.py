@@ -1,0 +1,181 @@
+"""Feeds: open reads that want the same events share one read and one encoding.
+
+    an open read, for itself ── has caught up ──> in the feed, with all that want the same
+              ^                                              │
+              └──── congested, over its quota, or anything unusual happened ────┘
+
+A feed is one task. It knows only ordinary records and heartbeats: at a gap or an error it ends, and
+each of its readers meets that for itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Hashable
+from typing import Final, Protocol
+
+from aiohttp import web
+
+from ...common.units import KiB
+from ...replication.errors import ReplicationError
+from ..requests.admission.access import Caller
+from ..requests.admission.context import Context
+from ..requests.admission.turns import PAGE_US, Share, bytes_us
+from ..requests.problems import Problem
+from ..requests.queries import INTEGER_MAX
+
+_UNCOUNTED_BYTES: Final = 64 * KiB
+"""Bytes that may wait in a connection's buffer without counting against the budget for answers."""
+_AT_A_TIME: Final = 32
+"""Readers that are written to in one turn."""
+_WRITE_US: Final = 30
+
+
+class Source(Protocol):
+    """The events that a feed's readers want. A position is an offset, or a Raft index."""
+
+    async def wait(self, position: int, timeout_s: float) -> None:
+        """Wait until there may be something behind `position`."""
+
+    async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
+        """Return the next events before `end` and the position behind them; None at a gap."""
+
+    def heartbeat(self, position: int) -> bytes: ...
+
+
+class Seat:
+    """An open read's place in a feed."""
+
+    def __init__(self, request: web.BaseRequest, caller: Caller, position: int) -> None:
+        self.request = request
+        self.caller = caller
+        self.position = position
+        self.held_bytes = 0
+        """Bytes of the answer budget that the reader gives back once its client has them."""
+        self.left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+
+    def leave(self) -> None:
+        if not self.left.done():
+            self.left.set_result(None)
+
+
+class Feeds:
+    """All feeds of one node."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._feeds: dict[Hashable, _Feed] = {}
+
+    def __len__(self) -> int:
+        return len(self._feeds)
+
+    async def follow(self, key: Hashable, source: Source, seat: Seat, heartbeat_s: float) -> None:
+        """Have `seat` fed until it must read for itself, which is at once if it is behind."""
+        feed = self._feeds.get(key)
+        if feed is None or feed.task.done():
+            feed = self._feeds[key] = _Feed(self._context, source, seat.position, heartbeat_s)
+        if seat.position < feed.position:
+            return
+        feed.join(seat)
+        try:
+            await seat.left
+        finally:
+            if feed.remove(seat):
+                feed.task.cancel()
+                if self._feeds.get(key) is feed:
+                    del self._feeds[key]
+
+
+class _Feed:
+    def __init__(self, context: Context, source: Source, position: int, heartbeat_s: float) -> None:
+        self.position = position
+        self._context = context
+        self._source = source
+        self._heartbeat_s = heartbeat_s
+        self._share = Share()
+        self._seats: dict[Seat, None] = {}
+        self._ahead: dict[int, list[Seat]] = {}
+        """Seats that are not fed yet, by the position at which they wait for the feed."""
+        self._fed: list[Seat] = []
+        self.task = asyncio.get_running_loop().create_task(self._run())
+
+    def join(self, seat: Seat) -> None:
+        self._seats[seat] = None
+        self._ahead.setdefault(seat.position, []).append(seat)
+
+    def remove(self, seat: Seat) -> bool:
+        """Forget a seat that has left, and return whether it was the last."""
+        del self._seats[seat]
+        return not self._seats
+
+    async def _run(self) -> None:
+        loop = asyncio.get_running_loop()
+        beat_at = loop.time() + self._heartbeat_s
+        try:
+            with contextlib.suppress(Problem, ReplicationError):
+                while True:
+                    await self._source.wait(self.position, max(0, beat_at - loop.time()))
+                    await self._context.turns.take(self._share, PAGE_US)
+                    events = await self._next()
+                    if events is None:
+                        return
+                    if not events and loop.time() >= beat_at:
+                        events = self._source.heartbeat(self.position)
+                    if events:
+                        self._context.turns.spend(bytes_us(len(events)))
+                        await self._send(events)
+                        beat_at = loop.time() + self._heartbeat_s
+                    await asyncio.sleep(0)
+        finally:
+            for seat in self._seats:
+                seat.leave()
+
+    async def _next(self) -> bytes | None:
+        """Read on until there are events or nothing more, and take in the seats on the way."""
+        while True:
+            start = self.position
+            self._fed += self._ahead.pop(start, ())
+            end = min(self._ahead, default=INTEGER_MAX)
+            found = await self._source.events(start, end)
+            if found is None:
+                return None
+            events, self.position = found
+            self._fed += self._ahead.pop(start, ())
+            for position in [each for each in self._ahead if each < self.position]:
+                for seat in self._ahead.pop(position):  # they came during the read
+                    seat.leave()
+            if events or self.position != end:
+                return events
+            await asyncio.sleep(0)
+
+    async def _send(self, events: bytes) -> None:
+        position = self.position
+        self._fed = seats = [seat for seat in self._fed if not seat.left.done()]
+        for at, seat in enumerate(seats, 1):
+            if not seat.left.done():
+                await self._write(seat, events, position)
+            if not at % _AT_A_TIME:
+                await self._context.turns.take(self._share, _AT_A_TIME * _WRITE_US)
+
+    async def _write(self, seat: Seat, events: bytes, position: int) -> None:
+        """Write without waiting for the client; a seat whose client is slow leaves."""
+        transport, size, answers = seat.request.transport, len(events), self._context.answers
+        if transport is None or transport.get_write_buffer_size() or seat.caller.wait_s():
+            seat.leave()
+            return
+        try:
+            if size > _UNCOUNTED_BYTES:
+                answers.take(size, size)
+                seat.held_bytes = size
+            await seat.request.writer.write(events, drain=False)  # type: ignore[call-arg]  # aiohttp's own writer takes it
+        except (Problem, ConnectionError):
+            seat.leave()
+            return
+        seat.position = position
+        seat.caller.charge(size)
+        if transport.get_write_buffer_size() > _UNCOUNTED_BYTES:
+            seat.leave()
+        elif seat.held_bytes:
+            answers.give_back(size)
+            seat.held_bytes = 0

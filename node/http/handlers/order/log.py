@@ -1,0 +1,131 @@
+"""The one order: the records of many streams, in the order in which they were committed."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from aiohttp import web
+from msgspec import UNSET
+
+from .....replication.errors import NotReady
+from ....requests.admission.turns import PAGE_US
+from ....requests.reads import log_pages
+from ....requests.reads.freshness import before_refusing, check_lag, reach_index
+from ....requests.reads.log_pages import Range, gaps_of, range_of, read_log_page, streams_of
+from ....requests.reads.log_query import LogQuery
+from ...answers import accepted, answer, deliver, prefers_msgpack
+from ...bodies import JSON, MSGPACK
+from ...request import Request, reach_level, waiting
+from ..events import stream_type
+from ..records import SLICE_RECORDS
+from .events import follow_log, resumed
+from .forms import LOG, LogGap, LogPage, packed_records, text_records, with_bodies
+
+
+async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
+    """Read many streams in the order in which their records were committed, or follow them.
+
+    The next read goes on with `after` set to this one's `next`, at any node. Pages end between Raft
+    entries, so a transaction is never split. With `Accept: text/event-stream` or
+    `application/x-ndjson` the answer stays open, with the events `record`, `gap`, `heartbeat` and,
+    as the last one, `error`.
+    """
+    context, media_type = request.context, stream_type(request)
+    for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
+        request.caller.check("read", stream=name)
+    if media_type is not None:
+        query = resumed(request, query)
+    await _catch_up(request, query)
+    await context.turns.take(request.slot.share, PAGE_US)
+    wanted = await range_of(context, request.caller, query)
+    if media_type is not None:
+        return await follow_log(request, query, wanted, media_type)
+    as_bodies = _prefers_bodies(request)
+    page = await _page_or_wait(request, query, wanted, as_bodies)
+    try:
+        described = _describe(request, page, wanted)
+        check_lag(query, described.lag_ms)
+        if as_bodies:
+            response = web.Response(body=with_bodies(described, page.pieces), content_type=LOG)
+        else:
+            described.records = await _records(request, query, page)
+            response = answer(request, described)
+        # Written out here: its bytes are counted until the client has them.
+        await deliver(request, response)
+    finally:
+        context.answers.give_back(page.held_bytes)
+    return response
+
+
+async def _catch_up(request: Request, query: LogQuery) -> None:
+    """Return once this node has every entry that the query names, if the cluster has it."""
+    context = request.context
+    await reach_level(request, query)
+    status = context.live_replica().status
+    if status.applied_index < query.min_index:
+        with waiting(request):
+            await reach_index(context, query.min_index)
+    try:
+        streams_of(context, request.caller, query)
+    except NotReady:
+        await before_refusing(context)  # the feature level may have just been raised
+    if isinstance(query.until, int) and status.applied_index < query.until:
+        await before_refusing(context)
+
+
+async def _page_or_wait(
+    request: Request, query: LogQuery, wanted: Range, as_bodies: bool
+) -> log_pages.LogPage:
+    """Return the first page; if the order ends before there is a record or a gap, wait for one."""
+    context, caller, loop = request.context, request.caller, asyncio.get_running_loop()
+    deadline = loop.time() + query.wait_ms / 1000
+    # A reader without a place wants what is kept: only what goes while it waits is a gap to it.
+    is_new = not query.after
+    while True:
+        page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
+        try:
+            page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted.after)
+        except BaseException:
+            context.answers.give_back(page.held_bytes)
+            raise
+        left_s = deadline - loop.time()
+        if page.count or page.gaps or page.has_more or page.next >= wanted.until or left_s <= 0:
+            return page
+        context.answers.give_back(page.held_bytes)
+        wanted, is_new = Range(page.next, wanted.until), False
+        with waiting(request):
+            await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)
+
+
+def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPage[Any]:
+    status = request.context.live_replica().status
+    return LogPage(
+        records=[],
+        next=page.next,
+        more=page.has_more,
+        within=UNSET if page.within is None else ".".join(map(str, page.within)),
+        gaps=[LogGap(*gap) for gap in page.gaps],
+        after=wanted.after,
+        until=min(wanted.until, page.applied_index),
+        streams=page.streams,
+        index=page.applied_index,
+        term=status.term,
+        lag_ms=status.lag_ms,
+    )
+
+
+async def _records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
+    convert = packed_records if prefers_msgpack(request) else text_records
+    records: list[Any] = []
+    for piece in page.pieces:
+        for record in convert(piece, is_down=query.order == "desc"):
+            records.append(record)
+            if not len(records) % SLICE_RECORDS:
+                await asyncio.sleep(0)
+    return records
+
+
+def _prefers_bodies(request: Request) -> bool:
+    weights = accepted(request.headers.get("Accept", ""))
+    return 0 < weights.get(LOG, 0) >= max(weights.get(JSON, 0), weights.get(MSGPACK, 0))

@@ -1,0 +1,313 @@
+"""Pages of the one order: the records of a range of Raft entries, from many streams.
+
+A page ends between two entries, so one number says where the next begins. Only an entry that is too
+large for memory is cut, for a reader that is prepared for that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from bisect import bisect_left
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+from msgspec import UnsetType
+
+from ....common.moments import is_time_not_offset, looks_like_seconds, parse_place
+from ....common.units import KiB, MiB
+from ....replication.errors import OffsetTrimmed, UnknownStream
+from ....replication.order.merge import Merge, Part
+from ....replication.order.order import LogGap, Overtaken
+from ....replication.order.places import Place
+from ....replication.search.parts import size_of
+from ....replication.state.stream import Stream
+from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
+from ....storage.batches.codec import CODEC_NONE
+from ....storage.batches.record import StoredRecord
+from ....storage.filesystem import Buffer
+from ..admission.access import Caller
+from ..admission.context import Context
+from ..admission.turns import PAGE_US, TURN_US, Share
+from ..problems import invalid
+from ..queries import INTEGER_MAX
+from .log_query import LogQuery
+from .pages import unpacked
+
+STREAMS_MAX: Final = 5_000
+"""Streams that one read may match."""
+ENTRY_BYTES_MAX = 32 * MiB
+"""Bytes of one entry's records from which a page ends in the middle of it."""
+_RECORD_BYTES: Final = 200
+"""Memory overhead of a decoded record."""
+_DECODED_BYTES_MAX: Final = 32 * MiB
+"""Memory for the decoded batches of which a page takes several parts."""
+_UNCOUNTED_BYTES: Final = 16 * KiB
+_PART_US: Final = 5
+_RECORD_US: Final = 3
+
+_offset_of = attrgetter("offset")
+
+
+class Range(NamedTuple):
+    """The entries `(after, until]`; of one of them only the part that lies beyond `within`."""
+
+    after: int
+    until: int
+    within: Place | None = None
+
+
+class Piece(NamedTuple):
+    """The wanted records of one part."""
+
+    part: Part
+    records: list[StoredRecord]
+    """In the order of their offsets; empty if `body` has them."""
+    body: Buffer | None = None
+    """The unpacked body of a batch that is wanted whole, for a reader that decodes it."""
+
+
+@dataclass(slots=True)
+class LogPage:
+    """The result of one read of the one order."""
+
+    applied_index: int
+    streams: int
+    """Number of streams that matched."""
+    pieces: list[Piece] = field(default_factory=list)
+    count: int = 0
+    """Number of records in the pieces."""
+    next: int = 0
+    """The next page's `after`; downwards its `until`."""
+    within: Place | None = None
+    """The place at which the page ends, if that is in the middle of an entry."""
+    has_more: bool = False
+    """True if the page ends before its range does, as far as that is applied."""
+    gaps: list[LogGap] = field(default_factory=list)
+    held_bytes: int = 0
+    """Bytes of the node's answer budget that the page holds."""
+
+
+def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream]:
+    """Return the matching streams that the caller may read. Raises Problem, NotReady."""
+    reads, patterns = context.live_replica().reads, query.patterns
+    reads.check_synced()
+    found = reads.order.streams(patterns)
+    if not caller.may("admin"):
+        found = [each for each in found if caller.may("read", stream=each.name)]
+    if len(found) > STREAMS_MAX:
+        detail = f"{len(found):,} streams match, and one read takes {STREAMS_MAX:,} at most"
+        raise invalid("streams", detail, limit_count=STREAMS_MAX)
+    return found
+
+
+async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
+    """Return the entries that the query means; without an end, up to INTEGER_MAX."""
+    after, until = query.after, query.until
+    if not isinstance(query.timestamp, UnsetType):
+        since = await _last_before(context, caller, query, "timestamp", query.timestamp)
+        after = max(after, since)
+    if isinstance(until, UnsetType):
+        until = INTEGER_MAX
+    elif isinstance(until, str) or is_time_not_offset(until, None):
+        until = await _last_before(context, caller, query, "until", until)
+    return Range(after, until, query.place_within)
+
+
+async def _last_before(
+    context: Context, caller: Caller, query: LogQuery, name: str, moment: int | str
+) -> int:
+    """Return the last entry before a record of that time or later, else the applied index."""
+    try:
+        ms = parse_place(moment) if isinstance(moment, str) else moment
+    except ValueError as error:
+        raise invalid(name, str(error)) from error
+    if looks_like_seconds(ms):
+        raise invalid(name, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+    reads, share = context.live_replica().reads, Share()
+    last = reads.order.applied_index
+    for stream in streams_of(context, caller, query):
+        await context.turns.take(share)
+        while True:
+            with contextlib.suppress(OffsetTrimmed):  # then it looks again
+                try:
+                    offset = await reads.find_timestamp(stream.name, ms)
+                    batches = await reads.batches(reads.find(stream.name), offset, 1)
+                except UnknownStream:
+                    break
+                for batch in batches[:1]:
+                    last = min(last, next(at for end, at, _ in batch.places() if end > offset) - 1)
+                break
+    return last
+
+
+async def read_log_page(
+    context: Context, caller: Caller, query: LogQuery, wanted: Range, *, as_bodies: bool = False
+) -> LogPage:
+    """Return the first page of `wanted`, without its gaps; `as_bodies` leaves whole batches packed.
+
+    The caller gives back the page's `held_bytes`. Raises Problem, NotReady, Unreadable.
+    """
+    while True:
+        streams = streams_of(context, caller, query)
+        page = LogPage(context.live_replica().reads.order.applied_index, len(streams))
+        try:
+            await _Filling(context, query, page, as_bodies).run(streams, wanted)
+            return page
+        except BaseException as error:
+            context.answers.give_back(page.held_bytes)
+            if not isinstance(error, Overtaken):
+                raise
+        await context.turns.take(Share(), PAGE_US)
+        await asyncio.sleep(0)
+
+
+async def gaps_of(context: Context, caller: Caller, query: LogQuery, after: int) -> list[LogGap]:
+    """Return the gaps behind entry `after` in the streams that the caller may read.
+
+    Called after the page is read, so that nothing that was removed meanwhile is missed.
+    """
+    while True:
+        with contextlib.suppress(Overtaken):
+            found = await context.live_replica().reads.order.gaps(query.patterns, after)
+            return [gap for gap in found if caller.may("read", stream=gap.stream)]
+        await asyncio.sleep(0)
+
+
+class _Filling:
+    """The filling of one page."""
+
+    def __init__(self, context: Context, query: LogQuery, page: LogPage, as_bodies: bool) -> None:
+        self._context = context
+        self._query = query
+        self._page = page
+        self._is_down = query.order == "desc"
+        self._passes = query.filter()
+        self._as_bodies = as_bodies and self._passes is None
+        self._scanned_bytes = 0
+        self._taken_bytes = 0
+        """Memory that the page's records take."""
+        self._decoded: dict[int, tuple[Batch, list[StoredRecord]]] = {}
+        """The batch that was last taken apart, by stream id."""
+        self._decoded_bytes = 0
+        self._share = Share()
+        self._worked_us = 0
+
+    async def run(self, streams: Sequence[Stream], wanted: Range) -> None:
+        page, order, is_down = self._page, self._context.live_replica().reads.order, self._is_down
+        after, until = wanted.after, min(wanted.until, page.applied_index)
+        page.next = after
+        if until <= after:
+            return
+        if is_down:
+            place, last = min(Place(until + 1), wanted.within or Place(until + 1)), after + 1
+        else:
+            place, last = max(Place(after + 1), wanted.within or Place(0)), until
+        size = self._expected_bytes(streams)
+        merge = await order.merge(streams, place, last, bytes_max=size, is_down=is_down)
+        done = await self._fill(merge, last)
+        if page.within is None and place.entry in range(after + 1, until + 2):
+            order.remember(merge, done, is_down=is_down)
+        page.next = done - 1 if is_down else done
+        page.has_more = done != last
+
+    def _expected_bytes(self, streams: Sequence[Stream]) -> int:
+        """Estimate the bytes that fill the page, from the streams' average record."""
+        if self._passes is not None:
+            return self._query.max_bytes
+        size = sum([each.segments.size_bytes for each in streams])
+        count = sum([each.next_offset - each.log_start_offset for each in streams])
+        return min(self._query.max_bytes, self._query.limit * size // max(1, count))
+
+    async def _fill(self, merge: Merge, last: int) -> int:
+        """Take parts until the page is full, and return the last entry that it has whole."""
+        page, limit, bytes_max = self._page, self._query.limit, self._query.max_bytes
+        done = entry = None
+        whole = 0, 0, 0
+        """Pieces, records and scanned bytes of the entries up to `done`."""
+        while (coming := merge.next_index) is not None:
+            is_full = page.count >= limit or self._scanned_bytes >= bytes_max
+            if is_full and entry not in (None, coming):
+                return entry or 0
+            part = await merge.take()
+            if part is None:
+                break
+            if part.index != entry:
+                if is_full and entry is not None:
+                    return entry
+                done, entry = entry, part.index
+                whole = len(page.pieces), page.count, self._scanned_bytes
+            is_too_large = self._scanned_bytes - whole[2] > ENTRY_BYTES_MAX
+            if is_too_large and done is None:
+                return self._cut(part)
+            if not is_too_large:
+                await self._add(part)
+            if done is not None and (is_too_large or (page.count > limit and whole[1])):
+                del page.pieces[whole[0] :]
+                page.count = whole[1]
+                return done
+            await self._account(merge)
+        return last
+
+    def _cut(self, part: Part) -> int:
+        """End the page in front of `part`, and return the entry that comes before its own."""
+        if isinstance(self._query.within, UnsetType):
+            detail = f"entry {part.index} has too many records for one page: add within= to the"
+            raise invalid("within", f"{detail} request, and go on with the `within` of each answer")
+        offset = part.end if self._is_down else part.start
+        self._page.within = Place(part.index, part.number, part.stream.id, offset)
+        return part.index + 1 if self._is_down else part.index - 1
+
+    async def _add(self, part: Part) -> None:
+        batch, page = part.batch, self._page
+        self._worked_us += _PART_US
+        if part.end - part.start == batch.span:
+            body = batch.body if batch.codec == CODEC_NONE else await unpacked(batch)
+            size = BATCH_HEADER_SIZE + len(body)
+            self._scanned_bytes += size
+            if self._as_bodies:
+                if batch.count:
+                    page.pieces.append(Piece(part, [], body))
+                    page.count += batch.count
+                    self._taken_bytes += size
+                return
+            records = batch.records(body)
+        else:
+            records = await self._records_of(part)
+            size = sum(map(size_of, records))
+            self._scanned_bytes += BATCH_HEADER_SIZE + size
+        self._worked_us += _RECORD_US * len(records)
+        if self._passes is not None:
+            records = [*filter(self._passes, records)]
+        if records:
+            page.pieces.append(Piece(part, records))
+            page.count += len(records)
+            self._taken_bytes += size + _RECORD_BYTES * len(records)
+
+    async def _records_of(self, part: Part) -> list[StoredRecord]:
+        """Return the records of a part of a batch, which is decoded once for all its parts."""
+        batch, records = self._decoded.get(part.stream.id, (None, []))
+        if batch is not part.batch:
+            if self._decoded_bytes > _DECODED_BYTES_MAX:
+                self._decoded, self._decoded_bytes = {}, 0
+            body = await unpacked(part.batch)
+            records = part.batch.records(body)
+            self._decoded[part.stream.id] = part.batch, records
+            self._decoded_bytes += len(body) + _RECORD_BYTES * len(records)
+            self._worked_us += len(records)
+        first = bisect_left(records, part.start, key=_offset_of)
+        return records[first : bisect_left(records, part.end, first, key=_offset_of)]
+
+    async def _account(self, merge: Merge) -> None:
+        """Count memory against the budget, and let others have their turn. Problem `throttled`."""
+        page = self._page
+        # A page counts as the smallest budget at most, or the largest batch could never be read.
+        held = min(self._taken_bytes + self._decoded_bytes + merge.held_bytes, BATCH_BYTES_MAX)
+        if (more := held - page.held_bytes) > _UNCOUNTED_BYTES:
+            self._context.answers.take(more, more)
+            page.held_bytes = held
+        if self._worked_us > TURN_US:
+            await self._context.turns.take(self._share, self._worked_us)
+            self._worked_us = 0

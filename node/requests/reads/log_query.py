@@ -1,0 +1,92 @@
+"""The parameters of a read of the one order."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import Annotated, Final, Literal
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from ....common.headers import HEADER_LIST, from_stored
+from ....replication.order.places import Place
+from ....replication.patterns import Patterns, patterns_of
+from ....storage.batches.record import StoredRecord
+from ..names import checked_patterns
+from ..problems import invalid
+from ..queries import Count, LevelQuery
+
+_WITHIN: Final = re.compile(r"[0-9]{1,19}(?:\.[0-9]{1,19}){3}", re.ASCII)
+_VALUE: Final = re.compile(r",((?:\\[\\,]|[^,])*)", re.DOTALL)
+_ESCAPED: Final = re.compile(r"\\([\\,])")
+
+
+class LogQuery(LevelQuery, frozen=True, kw_only=True):
+    streams: str = "*"
+    """Names and patterns, separated by commas: `orders-*,stock`. Partitions go with their stream.
+    """
+    after: Count = 0
+    """Read the entries behind this Raft index: the `next` of the page before. 0 means all that is
+    kept. The node waits until it has applied this entry."""
+    until: Count | str | UnsetType = UNSET
+    """End with this entry; with `order=desc` begin with it. A time, in ms or as text, stands for
+    the last entry before a record of that time or later."""
+    timestamp: Count | str | UnsetType = UNSET
+    """Leave out the entries before the first record at or after this time. In ms since the Unix
+    epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`."""
+    order: Literal["asc", "desc"] = "asc"
+    """Order of the records. With `desc` the newest come first, and `next` is the next `until`."""
+    limit: Annotated[int, Meta(ge=1, le=100_000)] = 500
+    """Most records to return. Pages end between entries, so a first entry with more comes whole."""
+    max_bytes: Annotated[int, Meta(ge=1, le=8 << 20)] = 1 << 20
+    """Bytes after which the scan ends, with the entry that it has reached."""
+    wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
+    """Time to wait for a record at the end of the order, in ms."""
+    key: str | UnsetType = UNSET
+    """Return only records with this key."""
+    headers: dict[str, str] = msgspec.field(name="header.NAME", default_factory=dict)
+    """Return only records whose header NAME has one of these values: `header.type=Paid,Sent`. A
+    comma or a backslash in a value has a backslash before it. Several names must all match."""
+    within: str | UnsetType = UNSET
+    """The `within` of the page before, to go on in the middle of an entry. Empty: the reader is
+    prepared for a page that ends there, which it does only in an entry of more than 32 MiB."""
+    min_index: Count = 0
+    """Wait until this node has applied this Raft index, as `after` does in other reads."""
+
+    def __post_init__(self) -> None:
+        checked_patterns("streams", self.streams.replace(", ", ","))
+        if self.order == "desc" and self.wait_ms:
+            raise invalid("wait_ms", "with order=desc there is nothing to wait for")
+        if self.within and not _WITHIN.fullmatch(self.within):
+            raise invalid("within", "wanted the `within` of an answer, or nothing")
+        if "" in self.headers:
+            raise invalid("header.", "wanted the name of a header behind the dot")
+
+    @property
+    def patterns(self) -> Patterns:
+        return patterns_of(self.streams.replace(", ", ","))
+
+    @property
+    def place_within(self) -> Place | None:
+        return Place(*map(int, self.within.split("."))) if self.within else None
+
+    def filter(self) -> Callable[[StoredRecord], bool] | None:
+        """Return the test of `key` and headers; None if every record passes."""
+        if self.key is UNSET and not self.headers:
+            return None
+        key = None if isinstance(self.key, UnsetType) else self.key.encode(errors="surrogateescape")
+        wanted = [
+            (name, {_ESCAPED.sub(r"\1", each) for each in _VALUE.findall(f",{text}")})
+            for name, text in self.headers.items()
+        ]
+
+        def passes(record: StoredRecord) -> bool:
+            if key is not None and record.key != key:
+                return False
+            headers = record.headers
+            if HEADER_LIST in headers:
+                headers = from_stored(headers)
+            return all(headers.get(name) in values for name, values in wanted)
+
+        return passes
