@@ -121,6 +121,8 @@ def _parameters(route: Route) -> Iterator[Json]:
         fields, needed = _fields(route.query)
         for name, schema in fields.items():
             text = schema.pop("description")
+            if schema.get("type") == "object":  # a family of parameters, each a text
+                schema = {"type": "string"}
             yield _parameter("query", name, text, schema, required=name in needed)
     for name in _request_headers(route):
         yield _parameter("header", name, REQUEST_HEADERS[name], {"type": "string"})

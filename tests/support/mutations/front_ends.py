@@ -26,7 +26,7 @@ BUGS = {
     "a record counts as done when it is handed out": Bug(
         "client.consumer.consumer:Consumer.take",
         "self._unread.popleft()",
-        "self._unread.popleft(); self._done = _behind(self._in_hand)",
+        "self._unread.popleft(); self._done = self._behind(self._in_hand)",
         "producer consumer",
     ),
     "a consumer's transaction leaves its commit for later": Bug(
