@@ -87,15 +87,19 @@ class LogOptions:
         )
 
 
+def time_text(ms: int) -> str:
+    """Return a time in ms as `until` takes it: a number would be a Raft index there."""
+    seconds, ms = divmod(min(ms, _LAST_MS), 1000)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
 def _until(until: object) -> int | str | None:
     if until is None:
         return None
     if isinstance(until, str) and until.strip().isdigit() and len(until.strip()) <= 12:
         raise TypeError(f"until: a Raft index is an int, and {until!r} is no time")
     if isinstance(until, str | datetime):
-        # As a text, since a number would be an index.
-        seconds, ms = divmod(min(moment_ms("until", until, parse_place), _LAST_MS), 1000)
-        return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+        return time_text(moment_ms("until", until, parse_place))
     return checked_count("until", until)
 
 

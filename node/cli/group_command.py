@@ -16,6 +16,7 @@ from ...client.calls.groups import GroupCalls
 from ...client.calls.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
+from .order.log import index_at
 from .output import print_json, print_result, print_table
 from .positions import Position, PositionType, span_ms
 
@@ -155,7 +156,7 @@ async def commit(
     """Set where the group NAME goes on in STREAM; back, too, while nobody holds the lease.
 
     That is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest or
-    latest.
+    latest. In the one order, '@orders-*', a number is the Raft index up to which all is done.
     """
     async with connected(server) as client:
         offset = await _offset_of(client, stream, position)
@@ -237,6 +238,8 @@ def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
 
 async def _offset_of(client: AsyncClient, stream: str, position: Position) -> int:
     """Return the offset that a position means in a stream as it is now."""
+    if stream.startswith("@"):
+        return await index_at(client, stream[1:], position)
     if position.timestamp is not None:
         return await client.offset_at(stream, position.timestamp)
     offset = position.offset or 0

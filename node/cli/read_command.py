@@ -16,13 +16,14 @@ from typing import Any, Literal, NamedTuple, Protocol
 import click
 
 from ...client import AsyncClient, Page, Record
-from ...client.calls.base import each_record
 from ...client.errors import BeyondHighWatermark, UnknownKey
 from ...client.partitions import told
 from ...client.protocol.wire import json_shape
 from ...common.moments import END_MS
 from ...common.units import MiB
 from .connect import connected, on_loop, server_option, stream_argument
+from .order.log import is_pattern, read_order, tail_order
+from .order.partitions import by_time
 from .output import progress
 from .positions import Position, PositionType, tell_of_each
 
@@ -120,11 +121,29 @@ async def read(
     With --reverse from the end down to the oldest. The records of several partitions come in the
     order of their times; offsets are meant in each. A time in --from and --to chooses records by
     theirs, in whatever order they were appended.
+
+    A pattern such as 'orders-*' or orders,stock reads many streams in the order of their commits.
+    Numbers in --from and --to are Raft indexes then.
     """
     start = start or Position()
     if last is not None and is_reverse:
         count_max, last = last if count_max is None else min(last, count_max), None
+    render = FORMATS["json" if as_json else form]
     async with connected(server) as client:
+        if is_pattern(stream):
+            some = read_order(
+                client,
+                stream,
+                start,
+                stop,
+                last=last,
+                count_max=count_max,
+                is_reverse=is_reverse,
+                key=key,
+                consistency=consistency,
+            )
+            await print_all(render, some, count_max)
+            return
         ranges = {
             told_as: Range(
                 name, start.offset, await _end_of(client, name, start, stop, consistency)
@@ -137,7 +156,6 @@ async def read(
         if (start.timestamp, until) != (None, None):
             bounds = start.timestamp or -inf, inf if until is None else until
             read = partial(_between, read, *bounds)
-        render = FORMATS["json" if as_json else form]
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
             await print_all(render, _found(read, newest, None, count_max), count_max)
@@ -183,7 +201,7 @@ def _found(
         told_as: read(*each, timestamp=timestamp, page_records=size, order=order)
         for told_as, each in ranges.items()
     }
-    return _by_time(partitions, is_reverse=is_reverse)
+    return by_time(partitions, is_reverse=is_reverse)
 
 
 async def _newest(read: ReadPages, ranges: Ranges, timestamp: int | None, count: int) -> Ranges:
@@ -233,40 +251,6 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
     return count
 
 
-async def _by_time(
-    partitions: Mapping[str | None, AsyncGenerator[Page, None]], *, is_reverse: bool
-) -> AsyncGenerator[tuple[str | None, list[Record]], None]:
-    """Yield records with their partition's label, merged by time if there are several.
-
-    Partitions that end before the range are left out.
-    """
-    if None in partitions:
-        async for page in partitions[None]:
-            yield None, page.records
-        return
-    sources = {name: each_record(pages) for name, pages in partitions.items()}
-    newest: dict[str | None, Record] = {}
-    shorter: dict[str | None, BeyondHighWatermark] = {}
-    for name, each in sources.items():
-        try:
-            if record := await anext(each, None):
-                newest[name] = record
-        except BeyondHighWatermark as refusal:
-            shorter[name] = refusal
-    if shorter and len(shorter) == len(sources):
-        raise next(iter(shorter.values()))
-    for name, why in shorter.items():
-        print(f"{name} is left out: {why}", file=sys.stderr)
-    choose = max if is_reverse else min
-    while newest:
-        name = choose(newest, key=lambda name: newest[name].timestamp or 0)
-        yield name, [newest[name]]
-        if record := await anext(sources[name], None):
-            newest[name] = record
-        else:
-            del newest[name]
-
-
 @click.command(epilog="Examples: cute tail orders --from -10        cute tail orders -n 1")
 @stream_argument
 @click.option(
@@ -299,7 +283,11 @@ async def tail(
     as_json: bool,
     server: str | None,
 ) -> None:
-    """Print the records of STREAM as they arrive, until interrupted."""
+    """Print the records of STREAM as they arrive, until interrupted.
+
+    A pattern such as 'orders-*' follows many streams in the order of their commits, also those
+    that are made later. A number in --from is a Raft index then.
+    """
     render = FORMATS["json" if as_json else form]
     on_gap: Literal["skip", "raise"] = "skip" if skip_gaps else "raise"
     since = -inf if last is not None else start.timestamp or -inf
@@ -323,6 +311,13 @@ async def tail(
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     try:
         async with connected(server) as client:
+            if is_pattern(stream):
+                async for _, records in tail_order(client, stream, start, last, key, on_gap):
+                    sys.stdout.buffer.write(render(records))
+                    sys.stdout.buffer.flush()
+                    if last is not None and not follows:
+                        break
+                return
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
             tell_of_each(len(names), first)

@@ -10,6 +10,7 @@ import { verdict } from "./verdict.js";
 import { Events } from "./views/events.js";
 import { Groups } from "./views/groups.js";
 import { Indexes } from "./views/indexes.js";
+import { Log } from "./views/log.js";
 import { Overview } from "./views/overview.js";
 import { Stream } from "./views/stream.js";
 import { Streams } from "./views/streams.js";
@@ -18,6 +19,7 @@ import { Tokens } from "./views/tokens.js";
 const VIEWS = {
   "": ["Cluster", Overview],
   streams: ["Streams", Streams],
+  log: ["Log", Log],
   groups: ["Groups", Groups],
   indexes: ["Indexes", Indexes],
   events: ["Events", Events],

@@ -1,4 +1,4 @@
-// Reading a stream: page by page, or as its records come.
+// Reading a stream or the one order: page by page, or as its records come.
 
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
@@ -118,4 +118,64 @@ async function lap(stream, from, next, signal, show) {
     if (isTooFast || document.hidden) return [next, isTooFast || document.hidden];
   }
   return [next, false];
+}
+
+/**
+ * The one order of `asked`: `{streams, key, until}`, which stay as they are.
+ *
+ * Returns `{records, streams, isBusy, hasSkipped, problem, more}`.
+ */
+export function useLog(asked, isFollowing) {
+  const [state, setState] = useState({ records: [], isBusy: true });
+  const [stop] = useState(() => new AbortController());
+  const { signal } = stop;
+  const attempt = async (step) => {
+    try {
+      await step();
+    } catch (problem) {
+      if (!signal.aborted) setState((old) => ({ ...old, isBusy: false, problem }));
+    }
+  };
+  const older = async (old, from) => {
+    setState((known) => ({ ...known, isBusy: true }));
+    const page = await lookDown(asked, from, signal);
+    const next = page.more ? { until: page.next, within: page.within ?? "" } : null;
+    setState({ records: [...old, ...page.records], streams: page.streams, next });
+  };
+  const live = async () => {
+    let after = null;
+    while (!signal.aborted) {
+      await attempt(async () => {
+        // The newest page, once a second: however fast records come, a reader gets no more.
+        const page = await lookDown(asked, after === null ? {} : { after }, signal);
+        const hasSkipped = after !== null && page.more;
+        after = page.until;
+        setState((old) => ({
+          records: [...page.records, ...old.records].slice(0, KEPT),
+          streams: page.streams,
+          hasSkipped: old.hasSkipped || hasSkipped,
+        }));
+      });
+      await rest(1_000, signal);
+    }
+  };
+  useEffect(() => {
+    if (isFollowing) live();
+    else attempt(() => older([], asked.until ? { until: asked.until } : {}));
+    return () => stop.abort();
+  }, []);
+  const { next, records } = state;
+  return { ...state, more: next ? () => attempt(() => older(records, next)) : null };
+}
+
+/** Return the next page of the one order that has records, the newest first, or the last page. */
+async function lookDown({ streams, key }, from, signal) {
+  const query = new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from });
+  if (key) query.set("key", key);
+  for (let pages = 1; ; pages += 1) {
+    const page = await get(`v1/log?${query}`, { signal });
+    if (page.records.length || !page.more || pages === PAGES) return page;
+    query.set("until", page.next);
+    query.set("within", page.within ?? "");
+  }
 }

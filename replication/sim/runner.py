@@ -25,6 +25,7 @@ from .clients.copiers import Copier
 from .clients.index_users import IndexUser
 from .clients.keyed_appenders import KeyedAppender
 from .clients.operators import Operator
+from .clients.order_readers import OrderReader
 from .clients.readers import Reader
 from .clients.remakers import Remaker
 from .clients.transactors import Transactor
@@ -148,6 +149,8 @@ class Simulation:
         if world.mode.has_operator:
             yield Operator(world, Random(f"operator {seed}"))
             yield Remaker(world, Random(f"remaker {seed}"))
+        if world.mode.readers:
+            yield OrderReader(world, Random(f"order {seed}"))
 
     def _begin(self, clients: list[Client]) -> None:
         for client in clients:
@@ -315,7 +318,14 @@ class Simulation:
             )
             for name, stream in sorted(machine.streams.items())
         }
-        tables = (machine.producers, groups, groups.jobs, machine.transactions, machine.held)
+        tables = (
+            machine.producers,
+            groups,
+            groups.jobs,
+            machine.transactions,
+            machine.held,
+            machine.removals,
+        )
         return streams, groups.meta(), machine.rosters.by_group, [each.dump() for each in tables]
 
     def _batches(self, node: SimNode) -> dict[str, list[Batch]]:

@@ -13,11 +13,19 @@ import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, SessionLost, TxAppend
+from cute_logger.client.calls.backups import BackupCalls
+from cute_logger.node.cli.copies import taking
+from cute_logger.node.cli.copies.location import Folder
+from cute_logger.node.cli.copies.point_in_time import RestorePoint
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.compaction.schedule import pass_over
+from cute_logger.replication.errors import NotReady
 from cute_logger.replication.order import merge
+from cute_logger.replication.patterns import patterns_of
 from cute_logger.replication.state.order import removals
 from support.replicas import kafka_append_of
+
+from .test_backups import BAR, restored
 
 NAMES = ["o-c", "o-a", "o-b"]
 
@@ -304,3 +312,27 @@ async def test_what_is_not_understood_is_named(node, query, field, monkeypatch):
     monkeypatch.setattr(log_pages, "STREAMS_MAX", 3 if query == "streams=*" else 9)
     problem = await node.refused("GET", f"/v1/log?{query}", "invalid_request")
     assert problem["field"] == field
+
+
+async def test_a_restore_to_a_moment_keeps_the_order_up_to_it(node, log, tmp_path):
+    place, calls = Folder(str(tmp_path / "backups")), BackupCalls(log)
+    await log.produce("o-a", "in the first backup")
+    await taking.take(calls, place, BAR)
+    await log.transact([TxAppend(name, name) for name in NAMES * 2])
+    before = await log.read_log_page("o-*")
+    await log.produce("o-a", "not wanted")
+    await taking.take(calls, place, BAR)
+    leads, lacking = await restored(place, RestorePoint(stream="o-a", offset=3), tmp_path / "new")
+    assert lacking == set()
+    async with leads as new, AsyncClient([new.config.http_url]) as other:
+        assert await other.read_log("o-*", page_records=1) == before.records
+        with pytest.raises(SessionLost):
+            await other.read_log("o-*", 1, cluster=before.cluster)
+
+
+async def test_below_its_feature_level_the_order_is_refused(node):
+    node.replica._engine.machine.feature_level = 5
+    with pytest.raises(NotReady, match="older build"):
+        node.replica.reads.order.streams(patterns_of("*"))
+    with pytest.raises(NotReady, match="older build"):
+        await node.replica.groups.acquire_lease("g", "@*", "me", 1000, timeout_s=60)

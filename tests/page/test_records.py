@@ -95,3 +95,26 @@ async def test_a_tab_that_nobody_sees_asks_for_next_to_nothing(
     tab.on("request", lambda request: asked.append(request.url))
     await tab.wait_for_timeout(4_000)
     assert not asked
+
+
+async def test_many_streams_are_shown_in_one_order(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        for name in ("one-a", "one-b"):
+            await log.create_stream(name)
+        await log.produce("one-b", "oldest", key="k")
+        await log.produce("one-a", [f"n{number}" for number in range(60)])
+        tab = await visit(f"{shared_cluster.url('n1')}/#/log?streams=one-*")
+        rows = tab.locator("summary")
+        await tab.get_by_role("button", name="More").click()
+        await rows.filter(has_text="oldest").wait_for()
+        assert await rows.count() == 61
+        assert "n59" in await rows.first.inner_text()
+        await tab.get_by_label("Key").fill("k")
+        await tab.get_by_role("button", name="Find").click()
+        await rows.filter(has_text="n59").wait_for(state="detached")
+        await tab.get_by_role("button", name="Follow live").click()
+        await tab.get_by_text("Live: new records").wait_for()
+        await log.produce("one-a", "newest", key="k")
+        await rows.filter(has_text="newest").wait_for()
+        assert ["one-a" in text for text in await rows.all_inner_texts()] == [True, False]

@@ -37,6 +37,7 @@ LOADS = {
     "catchup": Load("loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
     "backup": Load("loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
     "compaction": Load("loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"),
+    "order": Load("loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
     "millions": Load("loads.millions", "--records 20000 --restarts 1 --reads 100"),
     "indexes": Load("loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"),
     "jobs": Load("loads.jobs", "--jobs 20000 --rounds 1"),

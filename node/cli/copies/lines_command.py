@@ -16,9 +16,10 @@ import click
 
 from ..connect import connected, json_option, on_loop, server_option
 from ..lines import lines_of, opened, retyped, tell_file
+from ..order.log import is_pattern, read_order
 from ..output import print_json, progress
-from ..positions import LocalPath
-from ..read_command import FORMATS, partitions_of
+from ..positions import LocalPath, Position
+from ..read_command import FORMATS, partitions_of, print_all
 from .importing import Importing, NoRecord
 from .other_forms import PLAIN_TEXT, Form, form_of
 from .rows import rows_of, rows_option
@@ -35,10 +36,15 @@ async def export(stream: str, server: str | None) -> None:
     """Print all records of STREAM as lines of JSON, which `cute import` takes.
 
     They have offset, key, value, headers and time. Of a stream with several partitions one comes
-    after the other, and lines name theirs.
+    after the other, and lines name theirs. A pattern such as 'orders-*' exports many streams in the
+    order of their commits, and lines name their stream and Raft index.
     """
     exported = 0
     async with connected(server) as client:
+        if is_pattern(stream):
+            found = read_order(client, stream, Position(), consistency="linearizable")
+            tell_file(await print_all(FORMATS["json"], found))
+            return
         with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
             for name, told_as in await partitions_of(client, stream):
                 async with aclosing(client.read_pages(name, consistency="linearizable")) as pages:

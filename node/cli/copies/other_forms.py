@@ -21,7 +21,7 @@ class Form(NamedTuple):
 
 FIELDS: Final = frozenset(
     {"stream", "offset", "timestamp", "key", "key_b64", "value", "value_b64"}
-    | {"headers", "header_list"}
+    | {"headers", "header_list", "index"}
 )
 """The names of a record's fields."""
 

@@ -43,6 +43,12 @@ function Group({ name }) {
 const positionsOf = (group) => group.streams.map((each) => ({ ...each, group: group.name }));
 const byLag = (one, other) => other.lag - one.lag;
 
+/** A position's stream or its one order (`@orders-*`), at an offset if that is given. */
+function addressOf({ stream }, offset) {
+  if (stream.startsWith("@")) return link(["log"], { streams: stream.slice(1), until: offset });
+  return link(offset === undefined ? ["streams", stream] : ["streams", stream, String(offset)]);
+}
+
 /** One row for each stream of each group, those furthest behind first. */
 export function Positions({ positions, wanted }) {
   const most = Math.max(1, positions.reduce((lag, each) => Math.max(lag, each.lag), 0));
@@ -68,13 +74,13 @@ const Rows = ({ positions, most }) =>
     ${positions.map(
       (each) => html`<tr key=${`${each.group}/${each.stream}`}>
         <th scope="row"><a href=${link(["groups", each.group])}>${each.group}</a></th>
-        <td><a href=${link(["streams", each.stream])}>${each.stream}</a></td>
+        <td><a href=${addressOf(each)}>${each.stream}</a></td>
         <td class="number">${each.lag ? count(each.lag) : html`<i>none</i>`}</td>
         <td class="wide"><${Bar} share=${each.lag / most} /></td>
         <td class="number">
           ${each.offset == null
             ? NOTHING
-            : html`<a href=${link(["streams", each.stream, String(each.offset)])}>
+            : html`<a href=${addressOf(each, each.offset)}>
                 ${count(each.offset)}
               </a>`}
         </td>

@@ -21,7 +21,8 @@ export function Row({ stream, record, isOpen }) {
   const [key, value] = useMemo(() => [line(record, "key"), line(record, "value")], [record]);
   return html`<li><details ref=${element} open=${isUnfolded} onToggle=${toggle}>
     <summary>
-      <span class="offset">${record.offset}</span>
+      <span class="offset">${record.index ?? record.offset}</span>
+      ${record.stream && html`<span class="data">${record.stream}</span>`}
       <${Time} at=${record.timestamp} ms />
       <span class="data key">${key ?? html`<i>${NOTHING}</i>`}</span>
       <span class="data">${value ?? html`<i>deletes its key</i>`}</span>
@@ -43,6 +44,11 @@ function Whole({ stream, record }) {
   const [isSending, setIsSending] = useState(false);
   return html`<div class="record">
     <dl class="facts">
+      ${record.stream &&
+      html`<dt>Stream</dt>
+        <dd><a href=${link(["streams", stream])}>${stream}</a></dd>
+        <dt>Raft index</dt>
+        <dd>${count(record.index)}</dd>`}
       <dt>Offset</dt>
       <dd><a href=${address}>${count(record.offset)}</a></dd>
       <dt>Time</dt>

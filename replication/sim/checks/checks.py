@@ -43,6 +43,7 @@ from ..world.world import World
 from .ages import Ages
 from .group_model import GroupModel
 from .keyed_records import KeyedRecords
+from .order_model import OrderModel
 
 TAGS_AT_FIRST = 15
 """The highest command tag of the first feature level."""
@@ -90,6 +91,7 @@ class Checks:
         self._bodies: dict[tuple[int, int], tuple[bytes, Buffer]] = {}
         """The body of each batch as sent and decompressed, by stream id and first offset."""
         self.keyed = KeyedRecords(self.violate)
+        self.order = OrderModel()
         self._seen: dict[str, Seen] = {}
         self._configs: dict[int, Config] = {}
 
@@ -192,6 +194,7 @@ class Checks:
             tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
                 self.violate("a command before its feature level", f"{sent!r} at {index}")
+            self.order.applied(sent, result)
             item = self.groups.applied(index, sent, result)
             if isinstance(item, AppendBatch):
                 self._note_body(item, result, machine)
@@ -202,6 +205,8 @@ class Checks:
                     self._note_body(append, receipt, machine)
 
     def _note_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
+        if isinstance(result, Receipt) and not result.duplicate:
+            self.order.appended(result)
         stream = machine.streams.get(command.stream)
         if isinstance(result, Receipt) and not result.duplicate and stream is not None:
             plain = unpack(command.codec, command.body, BODY_BYTES_MAX)

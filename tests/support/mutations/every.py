@@ -12,6 +12,7 @@ from support.mutations import (  # noqa: F401
     jobs,
     log,
     members,
+    order,
     restores,
     snapshots,
     versions,

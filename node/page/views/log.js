@@ -1,0 +1,74 @@
+// The one order: the records of many streams as they were committed, the newest first.
+
+import { plural } from "../format.js";
+import { Empty, Failure } from "../parts.js";
+import { useLog } from "../reading.js";
+import { go, link } from "../router.js";
+import { html, useState } from "../vendor/preact.js";
+import { Row } from "./record.js";
+
+export function Log({ query }) {
+  const asked = { streams: query.streams || "*", key: query.key, until: query.until };
+  const isFollowing = query.follow === "1";
+  const identity = JSON.stringify([asked, isFollowing]);
+  return html`<h1>Log</h1>
+    <${Finder} key=${identity} asked=${asked} isFollowing=${isFollowing} />
+    <${Found} key=${`found ${identity}`} asked=${asked} isFollowing=${isFollowing} />`;
+}
+
+function Finder({ asked, isFollowing }) {
+  const [wanted, setWanted] = useState(asked);
+  const field = (name, label) =>
+    html`<input
+      aria-label=${label}
+      placeholder=${label}
+      value=${wanted[name] ?? ""}
+      onInput=${(event) => setWanted({ ...wanted, [name]: event.target.value })}
+    />`;
+  const submit = (event) => {
+    event.preventDefault();
+    go(["log"], { ...wanted, streams: wanted.streams.trim() });
+  };
+  return html`<form class="finder" onSubmit=${submit}>
+    ${field("streams", "Streams: orders-*,stock")} ${field("key", "Key")}
+    ${field("until", "Up to index or time: -10m")}
+    <button>Find</button>
+    <a
+      class="button"
+      role="button"
+      aria-pressed=${isFollowing}
+      href=${link(["log"], { ...asked, until: null, follow: isFollowing ? null : "1" })}
+      >${isFollowing ? "Stop following" : "Follow live"}</a
+    >
+  </form>`;
+}
+
+function Found({ asked, isFollowing }) {
+  const { records, streams, isBusy, hasSkipped, problem, more } = useLog(asked, isFollowing);
+  const isEmpty = !records.length && !isBusy && !problem;
+  return html`<${Failure} problem=${problem} />
+    <p class="hint" role="status">
+      ${streams !== undefined && `${plural(streams, "stream")}, in the order of their commits. `}
+      ${isFollowing && "Live: new records appear at the top. "}
+      ${hasSkipped && "Some were passed over: they come faster than anybody reads."}
+    </p>
+    <ul class="records log" aria-label="Records" aria-busy=${Boolean(isBusy)}>
+      ${records.map(
+        (record) => html`<${Row}
+          key=${`${record.id}/${record.offset}`}
+          stream=${record.stream}
+          record=${record}
+        />`,
+      )}
+    </ul>
+    ${isEmpty &&
+    html`<${Empty} title=${more ? "Nothing so far" : "No records"}>
+      ${streams ? "None of those kept match." : `No stream matches ${asked.streams}.`}
+    <//>`}
+    ${more &&
+    html`<p>
+      <button type="button" disabled=${isBusy} onClick=${more}>
+        ${isBusy ? "Looking …" : isEmpty ? "Look further" : "More"}
+      </button>
+    </p>`}`;
+}

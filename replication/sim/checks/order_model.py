@@ -1,0 +1,65 @@
+"""A model of the one order: every batch that was ever appended, as the receipts tell it."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterator
+from operator import attrgetter
+from typing import Any, NamedTuple
+
+from ...patterns import Patterns
+from ...state.commands import Command, CompactStream, RaiseLevel
+from ...types import Receipt
+
+
+class Placed(NamedTuple):
+    """A record in the order. Tuples compare as their places do."""
+
+    entry: int
+    number: int
+    stream_id: int
+    offset: int
+    name: str
+
+
+class OrderModel:
+    def __init__(self) -> None:
+        self.moved: set[int] = set()
+        """Ids of the streams that were compacted below feature level 6, which moves records."""
+        self.early: set[int] = set()
+        """Ids of the streams with records from below that level, whose gaps may be told too long.
+        """
+        self._records: list[Placed] = []
+        self._is_numbered = False
+        self._next = 0, 0
+        """The Raft index and the number that the next batch of that entry gets."""
+
+    def applied(self, command: Command, result: Any) -> None:
+        if isinstance(command, RaiseLevel):
+            self._is_numbered = result >= 6
+        elif isinstance(command, CompactStream) and not self._is_numbered:
+            self.moved.add(command.stream_id)
+        elif isinstance(command, CompactStream) and command.run and not command.run.keeps_places:
+            self.moved.add(command.stream_id)  # it was planned before the level rose
+
+    def appended(self, receipt: Receipt) -> None:
+        number = self._next[1] if self._next[0] == receipt.index else 0
+        stream_id = int((receipt.id or "").rpartition("-")[2])
+        if self._is_numbered:
+            self._next = receipt.index, number + 1
+        else:
+            self.early.add(stream_id)
+        self._records += [
+            Placed(receipt.index, number, stream_id, offset, receipt.stream)
+            for offset in range(receipt.first_offset, receipt.last_offset + 1)
+        ]
+
+    def between(self, patterns: Patterns, after: int, until: int) -> Iterator[Placed]:
+        """Yield the records of the entries `(after, until]` in their order, removed ones too."""
+        first, end = (bisect_right(self._records, at, key=_entry_of) for at in (after, until))
+        for each in sorted(self._records[first:end]):
+            if patterns.match(each.name) and each.stream_id not in self.moved:
+                yield each
+
+
+_entry_of = attrgetter("entry")

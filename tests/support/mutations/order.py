@@ -1,0 +1,77 @@
+"""Deliberate bugs in the one order."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from cute_logger.replication.order import order, places
+from cute_logger.replication.order.merge import Merge
+from cute_logger.replication.sim.modes import Mode
+from cute_logger.replication.state import machine
+from cute_logger.replication.state.order.removals import Removals
+from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
+from support.mutations.registry import mutation
+
+ORDER = Mode(
+    "order",
+    {"restart": 1},
+    think_s=0.05,
+    readers=1,
+    consumers=1,
+    claimers=0,
+    workers=0,
+    duration_s=10.0,
+    has_indexes=False,
+    varies=False,
+)
+
+
+@mutation("the batches of an entry are not numbered", "StateMachine.write", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = machine.build_batch
+    patch.setattr(machine, "build_batch", lambda *args, number, **rest: original(*args, **rest))
+
+
+@mutation("compaction moves records in the order", "BatchRewriter._close", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = BatchRewriter.__init__
+    patch.setattr(BatchRewriter, "__init__", lambda *args, keeps_places: original(*args))
+
+
+@mutation("a deleted stream is no gap", "Removals.note_deletion", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Removals, "note_deletion", lambda *_: None)
+
+
+@mutation("a trim is no gap", "Removals.note_trim", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Removals, "note_trim", lambda *_: None)
+
+
+@mutation("a trim's gap reaches to the end of its segment", "Order._trimmed_through", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    async def through(self: Any, stream: Any, trim: Any, start: int) -> int:
+        return int(trim.through)
+
+    patch.setattr(order.Order, "_trimmed_through", through)
+
+
+@mutation("removals are not in the checkpoint", "Removals.load", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Removals, "load", lambda *_: None)
+
+
+@mutation("a page's end is remembered behind what it has not given", "Merge.spots", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = Merge.spots
+    patch.setattr(Merge, "spots", lambda self, index: original(self, index + self._sign * 10**6))
+
+
+@mutation("a search for a place ends one entry late", "Order._seek", ORDER)
+def _(patch: pytest.MonkeyPatch) -> None:
+    def late(stream: Any, place: places.Place, *rest: Any) -> places.Bracket:
+        return places.bracket_of(stream, places.Place(place.entry + 1), *rest)
+
+    patch.setattr(order, "bracket_of", late)
