@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from heapq import heapify, heappop, heapreplace
 from typing import Final, TypeAlias
 
@@ -10,10 +10,11 @@ import msgspec
 
 from ...common.units import KiB, MiB
 from ...storage.batches.batch import Batch
+from ..state.recent import from_offset
 from ..state.stream import Stream
 from .places import Spot
 
-HELD_BYTES_MAX: Final = 8 * MiB
+HELD_BYTES_MAX: Final = 12 * MiB
 """Bytes of batches that wait for their turn; beyond that they are dropped, and read again."""
 PIECE_BYTES_MAX: Final = 256 * KiB
 
@@ -38,7 +39,16 @@ class Part(msgspec.Struct, frozen=True, gc=False):
 class _Source:
     """One stream's side of a merge."""
 
-    __slots__ = ("head", "held_bytes", "mark", "offset", "parts", "piece_bytes", "stream")
+    __slots__ = (
+        "batches",
+        "head",
+        "held_bytes",
+        "mark",
+        "offset",
+        "parts",
+        "piece_bytes",
+        "stream",
+    )
 
     def __init__(self, stream: Stream, offset: int, piece_bytes: int) -> None:
         self.stream = stream
@@ -47,6 +57,7 @@ class _Source:
         self.mark = 0, offset
         """The Raft index of the last part given out, and `offset` before that entry."""
         self.piece_bytes = piece_bytes
+        self.batches: list[Batch] = []
         self.head: Part | None = None
         self.parts: Iterator[Part] = iter(())
         self.held_bytes = 0
@@ -63,13 +74,19 @@ class Merge:
         spots: Iterable[tuple[Stream, Spot]],
         last_index: int,
         read: Read,
+        at_hand: Mapping[int, list[Batch]],
         *,
         piece_bytes: int,
         is_down: bool,
     ) -> None:
-        """Begin at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`."""
+        """Begin at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
+
+        `at_hand` is that of the upward merge before, if this one goes on there.
+        """
         self.held_bytes = 0
         """Size of the batches that wait for their turn."""
+        self.swaps = 0
+        """For the maker: `Recent.swaps` from before the first read."""
         self._read = read
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
@@ -78,7 +95,12 @@ class Merge:
         for stream, spot in spots:
             source = _Source(stream, spot.offset, piece_bytes)
             self._sources.append(source)
-            if self._has_more(source):
+            batches = at_hand.get(stream.id)
+            if batches and batches[0].base_offset <= spot.offset < batches[-1].next_offset:
+                self._hold(source, batches)
+            if source.head is not None:
+                self._heap.append(((source.head.index, source.head.number, stream.id), source))
+            elif self._has_more(source):
                 index = -spot.index_below if is_down else spot.index_above
                 self._heap.append(((index, _FIRST, stream.id), source))
         heapify(self._heap)
@@ -122,6 +144,10 @@ class Merge:
             found[source.stream.id] = spot
         return found
 
+    def at_hand(self) -> dict[int, list[Batch]]:
+        """Return the batches that are read and not used up, by stream id."""
+        return {each.stream.id: each.batches for each in self._sources if each.batches}
+
     def _has_more(self, source: _Source) -> bool:
         if self._sign > 0:
             return source.offset < source.stream.next_offset
@@ -141,18 +167,20 @@ class Merge:
 
     def _release(self, source: _Source) -> None:
         self.held_bytes -= source.held_bytes
-        source.head, source.parts, source.held_bytes = None, iter(()), 0
+        source.batches, source.head, source.parts, source.held_bytes = [], None, iter(()), 0
 
     async def _fill(self, source: _Source) -> None:
-        stream, offset, size = source.stream, source.offset, source.piece_bytes
+        read = self._read if self._sign > 0 else self._read_below
+        self._hold(source, await read(source.stream, source.offset, source.piece_bytes))
+        source.piece_bytes = min(2 * source.piece_bytes, PIECE_BYTES_MAX)
+
+    def _hold(self, source: _Source, batches: list[Batch]) -> None:
+        stream, offset = source.stream, source.offset
         if self._sign > 0:
-            batches = await self._read(stream, offset, size)
-            source.parts = _parts_up(stream, batches, offset)
+            source.parts = _parts_up(stream, from_offset(batches, offset), offset)
         else:
-            batches = await self._read_below(stream, offset, size)
             source.parts = _parts_down(stream, batches, offset, stream.log_start_offset)
-        source.head = next(source.parts, None)
-        source.piece_bytes = max(size, min(2 * size, PIECE_BYTES_MAX))
+        source.batches, source.head = batches, next(source.parts, None)
         source.held_bytes = sum([batch.size for batch in batches])
         self.held_bytes += source.held_bytes
 
@@ -168,7 +196,7 @@ class Merge:
             count = min(count // 2, end - batches[-1].next_offset)
 
 
-def _parts_up(stream: Stream, batches: list[Batch], start: int) -> Iterator[Part]:
+def _parts_up(stream: Stream, batches: Iterable[Batch], start: int) -> Iterator[Part]:
     for batch in batches:
         for end, index, number in batch.places():
             if end > start:

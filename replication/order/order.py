@@ -18,7 +18,7 @@ from ..patterns import Patterns
 from ..state.machine import StateMachine
 from ..state.order.removals import Removal
 from ..state.stream import Stream, identity_of
-from .merge import Merge
+from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
 from .places import Bracket, Place, Spot, bracket_of, closed
 
 T = TypeVar("T")
@@ -26,8 +26,10 @@ K = TypeVar("K")
 
 REMEMBERED: Final = 64
 """Places whose spots a node remembers, and patterns whose streams."""
-_AHEAD_BYTES: Final = 6 * MiB
-"""Bytes that a reader who goes on has read ahead into the cache, of all its streams together."""
+_AHEAD_PAGES: Final = 5
+"""Pages that a reader who goes on reads ahead: each read of a file costs a change of threads."""
+_AHEAD_BYTES_MAX: Final = 24 * MiB
+"""Bytes read ahead that wait for the next pages of all readers together."""
 _SEEKS_AT_A_TIME: Final = 100
 """Streams searched in one job, during which the worker thread writes nothing."""
 
@@ -59,6 +61,15 @@ class LogGap(NamedTuple):
     why: Literal["trim", "deleted", "forgotten"]
 
 
+class _Ahead(NamedTuple):
+    """The batches that a page has read and not used up."""
+
+    batches: dict[int, list[Batch]]
+    size_bytes: int
+    swaps: int
+    """`Recent.swaps` before they were read: what compaction has removed since must not be served."""
+
+
 class Order:
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
@@ -66,6 +77,7 @@ class Order:
         self._files: StreamFiles
         self._spots: OrderedDict[Place, dict[int, Spot]] = OrderedDict()
         """The places at which pages have ended, with their spots by stream id."""
+        self._ahead: OrderedDict[Place, _Ahead] = OrderedDict()
         self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
         """The streams of each pattern, and the `index_changes` at which that was so."""
         self._trimmed: dict[int, tuple[int, int]] = {}
@@ -76,6 +88,7 @@ class Order:
         """Read from this state and its files from now on."""
         self._machine, self._files = machine, files
         self._chosen.clear()
+        self._ahead.clear()
         self._wake(lambda _: True)
 
     @property
@@ -120,13 +133,24 @@ class Order:
             if spot.offset < stream.log_start_offset:
                 spots[at] = stream, spot._replace(offset=stream.log_start_offset)
         count = max(1, len(spots))
-        read = partial(self._read, min(_AHEAD_BYTES // count, 512 * KiB) if known else 0)
-        return Merge(spots, last_index, read, piece_bytes=bytes_max // count + KiB, is_down=is_down)
+        size = bytes_max // count + KiB
+        if known:
+            size = max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
+        swaps = self._machine.recent.swaps
+        ahead = None if is_down else self._ahead.pop(place, None)
+        at_hand = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
+        merge = Merge(spots, last_index, self._read, at_hand, piece_bytes=size, is_down=is_down)
+        merge.swaps = swaps
+        return merge
 
     def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
         """Note that a page of `merge` has ended with entry `index`: the next one need not seek."""
         place = Place(index if is_down else index + 1)
         _remember(self._spots, place, merge.spots(index))
+        if merge.held_bytes and not is_down:
+            _remember(self._ahead, place, _Ahead(merge.at_hand(), merge.held_bytes, merge.swaps))
+            while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
+                self._ahead.popitem(last=False)
 
     @staticmethod
     def _with_records_from(streams: Sequence[Stream], index: int) -> list[Stream]:
@@ -174,13 +198,10 @@ class Order:
         except (OffsetTrimmed, OffsetOutOfRange):
             raise Overtaken from None
 
-    async def _read(self, ahead_bytes: int, stream: Stream, offset: int, size: int) -> list[Batch]:
-        """Read for a merge; `ahead_bytes` if it takes a change of threads anyway."""
+    async def _read(self, stream: Stream, offset: int, size: int) -> list[Batch]:
         self._check_there(stream)
         if offset < stream.log_start_offset:
             raise Overtaken
-        if ahead_bytes > size and self._machine.recent.read(stream.id, offset, size) is None:
-            size = ahead_bytes
         try:
             batches = await self._reader.batches(stream, offset, size)
         except (OffsetTrimmed, OffsetOutOfRange):

@@ -212,6 +212,9 @@ class _Filling:
             order.remember(merge, done, is_down=is_down)
         page.next = done - 1 if is_down else done
         page.has_more = done != last
+        spare = max(0, page.held_bytes - self._taken_bytes)  # the merge's part
+        self._context.answers.give_back(spare)
+        page.held_bytes -= spare
 
     def _expected_bytes(self, streams: Sequence[Stream]) -> int:
         """Estimate the bytes that fill the page, from the streams' average record."""

@@ -50,12 +50,10 @@ async def order(
                 for name, pages in ways.items():
                     trial.note(name, await _read_all(pages(), records, pid))
             trial.compare(f"{streams} streams in one order", "one stream by read_log_pages")
-            unvisited = iter(random.sample(range(first, last), min(places, last - first)))
-            before = cpu_s(pid)
-            begin = await timed(
-                lambda: reader.read_log_page("many-*", next(unvisited)), min(places, last - first)
-            )
-            begin["node's processor, ms"] = 1000 * (cpu_s(pid) - before) / min(places, last - first)
+            unvisited = random.sample(range(first, last), places + places // 10)
+            count, before = len(unvisited), cpu_s(pid)
+            begin = await timed(lambda: reader.read_log_page("many-*", unvisited.pop()), places)
+            begin["node's processor, ms"] = 1000 * (cpu_s(pid) - before) / count
             trial.note("first page at a place nobody had", begin)
         append = partial(log.produce, "one", VALUE)
         for path in (f"streams/one/records?offset={records}", f"log?streams=one&after={last}"):
