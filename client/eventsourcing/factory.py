@@ -1,0 +1,78 @@
+"""The factory that the library finds by PERSISTENCE_MODULE, and the variables that it reads."""
+
+from __future__ import annotations
+
+import os
+from typing import TypeVar
+
+from eventsourcing.persistence import InfrastructureFactory, InfrastructureFactoryError
+from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
+
+from ..sync_client import Client
+from .aggregates import CuteAggregateRecorder
+from .applications import CuteApplicationRecorder, CuteProcessRecorder
+from .tracking import CuteTrackingRecorder
+
+R = TypeVar("R")
+
+
+class Factory(InfrastructureFactory[CuteTrackingRecorder]):
+    """The recorders of one application. They share a client, which `close` closes."""
+
+    def __init__(self, env: Environment | EnvType | None) -> None:
+        """Read the variables; nothing is sent yet. Raises InfrastructureFactoryError."""
+        super().__init__(env)
+        server = self._variable("CUTE_SERVER")
+        if server is None:
+            raise InfrastructureFactoryError(
+                f"{' or '.join(self.env.create_keys('CUTE_SERVER'))} is not set: it names nodes of"
+                " the cluster, as HOST:PORT[,HOST:PORT…]"
+            )
+        token, ca = self._variable("CUTE_TOKEN"), self._variable("CUTE_CA")
+        self.client = Client(server, token=token, ca=ca)
+
+    def aggregate_recorder(self, purpose: str = "events") -> CuteAggregateRecorder:
+        return CuteAggregateRecorder(self.client, self._stream(purpose), create=self._creates)
+
+    def application_recorder(self) -> CuteApplicationRecorder:
+        kind = self._class(self.APPLICATION_RECORDER_TOPIC, CuteApplicationRecorder)
+        return kind(self.client, self._stream("events"), create=self._creates)
+
+    def tracking_recorder(
+        self, tracking_recorder_class: type[CuteTrackingRecorder] | None = None
+    ) -> CuteTrackingRecorder:
+        kind = self._class(
+            self.TRACKING_RECORDER_TOPIC, CuteTrackingRecorder, tracking_recorder_class
+        )
+        return kind(self.client, self._stream("tracking"), create=self._creates)
+
+    def process_recorder(self) -> CuteProcessRecorder:
+        kind = self._class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
+        streams = self._stream("events"), self._stream("tracking")
+        return kind(self.client, *streams, create=self._creates)
+
+    def close(self) -> None:
+        self.client.close()
+
+    @property
+    def _creates(self) -> bool:
+        return strtobool(self.env.get("CREATE_TABLE") or "yes")
+
+    def _variable(self, name: str) -> str | None:
+        """Return a variable, also if the factory was given an `env` without the process's own."""
+        return self.env.get(name) or os.environ.get(name) or None
+
+    def _stream(self, purpose: str) -> str:
+        prefix = self._variable("CUTE_STREAM_PREFIX") or ""
+        return f"{prefix}{self.env.name.lower() or 'stored'}-{purpose}"
+
+    def _class(self, variable: str, base: type[R], given: type[R] | None = None) -> type[R]:
+        """Return the recorder's class: `given`, else the one that `variable` names, else `base`."""
+        topic = self.env.get(variable)
+        kind: type[R] = given or (resolve_topic(topic) if topic else base)
+        if not issubclass(kind, base):
+            raise InfrastructureFactoryError(
+                f"{kind.__name__} is no {base.__name__}: if it belongs to another database, set"
+                f" {self.env.create_keys(self.PERSISTENCE_MODULE)[0]} to that one's module"
+            )
+        return kind

@@ -1,0 +1,113 @@
+"""The streams behind recorders: preparing them, and reading them by position.
+
+The library counts notification ids and positions from 1, so a record's is its offset + 1, and the
+offset of the record after position N is N.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Mapping
+from contextlib import closing, suppress
+from typing import Final
+
+from eventsourcing.persistence import DataError, ProgrammingError
+
+from ..answers.streams import StreamInfo
+from ..calls.read_options import PAGE_RECORDS
+from ..errors import BeyondHighWatermark, ClientUnusable, Forbidden, UnknownStream
+from ..record import Record
+from ..sync_client import Client
+from .failures import translated
+
+FRESH: Final = "linearizable"
+"""Consistency of all reads: the library expects to see what another process has just saved."""
+_RETENTION: Final = ("retention.ms", "retention.bytes", "retention.records")
+
+
+def prepare(
+    client: Client,
+    stream: str,
+    indexes: Mapping[str, str],
+    config: Mapping[str, str] | None = None,
+) -> StreamInfo:
+    """Create the stream and its secondary indexes, given as name and `on`, where they are missing.
+
+    If all is there, a token that may only read is enough. Raises the library's errors.
+    """
+    with translated():
+        try:
+            last_position(client, stream)  # so that no node answers from before its creation
+            info = client.stream(stream)
+        except UnknownStream:
+            info = client.create_stream(stream, config)
+        there = {index.name: index.on for index in client.indexes(stream)}
+        for name, on in indexes.items():
+            if there.get(name) == on:
+                continue
+            try:
+                client.create_index(stream, name, on)
+            except Forbidden as refusal:
+                raise ProgrammingError(
+                    f"stream {stream} lacks an index, which only an admin may create: start once"
+                    f" with an admin's token, or run: cute index create {stream} {name} '{on}'"
+                ) from refusal
+    return info
+
+
+def check_keeps_all(info: StreamInfo) -> None:
+    """Raise ProgrammingError if the stream has lost records, or is set to lose some."""
+    reasons = [f"{name} is set" for name in _RETENTION if info.config.get(name, -1) != -1]
+    if info.config.get("cleanup.policy", "delete") != "delete":
+        reasons.append("it is compacted")
+    if info.log_start_offset:
+        reasons.append(f"it is trimmed to offset {info.log_start_offset}")
+    if reasons:
+        raise ProgrammingError(f"stream {info.name} must keep all events: {', '.join(reasons)}")
+
+
+def records_between(
+    client: Client, stream: str, after: int, last: int | None, page_records: int
+) -> Generator[Record, None, None]:
+    """Yield the records after position `after`, up to `last` or the stream's present end."""
+    pages = client.read_iter(
+        stream, after, last, page_records=min(page_records, PAGE_RECORDS), consistency=FRESH
+    )
+    with closing(pages), suppress(BeyondHighWatermark):
+        yield from pages
+
+
+def last_position(client: Client, stream: str) -> int | None:
+    """Return the position of the newest record; None if there is none."""
+    return client.read_page(stream, -1, limit=1, consistency=FRESH).high_watermark or None
+
+
+def header_of(record: Record, name: str) -> str:
+    """Return a header that every event has. Raises DataError for another program's record."""
+    try:
+        return record.headers[name]
+    except KeyError:
+        raise DataError(
+            f"the record at offset {record.offset} is no event: it lacks the header {name}"
+        ) from None
+
+
+class Feed:
+    """The records after a position, as they arrive. Any thread may close it."""
+
+    def __init__(self, client: Client, stream: str, after: int | None) -> None:
+        self._records = client.tail(stream, max(after or 0, 0))
+        self._is_closed = False
+
+    def __iter__(self) -> Feed:
+        return self
+
+    def __next__(self) -> Record:
+        """Wait for the next record; end once the feed, or its application, is closed."""
+        with translated(), suppress(ClientUnusable):
+            if not self._is_closed:
+                return next(self._records)
+        raise StopIteration
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._records.close()

@@ -1,0 +1,87 @@
+"""The positions that a follower has reached in other applications, in a compacted stream.
+
+A record's key is the other application's name, its value the notification id in decimal digits.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from eventsourcing.persistence import IntegrityError, Tracking, TrackingRecorder
+
+from ..answers.conditions import Unchanged
+from ..answers.groups import TxAppend, TxReceipt
+from ..errors import ConditionFailed, UnknownKey
+from ..record import Record
+from ..sync_client import Client
+from .failures import translated
+from .streams import FRESH, prepare
+
+_CONFIG: Final = {"cleanup.policy": "compact", "segment.bytes": "1MiB"}
+
+
+class _Tracked(NamedTuple):
+    """The newest record of an application."""
+
+    notification_id: int | None
+    offset: int
+
+    def is_before(self, notification_id: int) -> bool:
+        return self.notification_id is None or self.notification_id < notification_id
+
+
+class CuteTrackingRecorder(TrackingRecorder):
+    """A recorder of tracking objects, whose ids only grow. Several threads may use it at once."""
+
+    def __init__(self, client: Client, tracking_stream: str, *, create: bool = True) -> None:
+        """Use `tracking_stream`; with `create`, create it and its index where they are missing."""
+        self.client = client
+        self.tracking_stream = tracking_stream
+        self._written: dict[str, _Tracked] = {}
+        """The last record that this recorder wrote, by application; it saves a read."""
+        if create:
+            prepare(client, tracking_stream, {"by-key": "key"}, _CONFIG)
+
+    def insert_tracking(self, tracking: Tracking) -> None:
+        """Record a position. Raises IntegrityError unless it is beyond the recorded one."""
+        self.transact(tracking)
+
+    def max_tracking_id(self, application_name: str) -> int | None:
+        """Return the recorded position in an application; None if there is none."""
+        with translated():
+            return self._newest(application_name).notification_id
+
+    def transact(self, tracking: Tracking, *appends: TxAppend) -> TxReceipt:
+        """Record a position atomically with appends, such as those of a view kept in streams.
+
+        Raises IntegrityError unless it is beyond the recorded one and all conditions hold.
+        """
+        name, number = tracking.application_name, tracking.notification_id
+        record = Record(str(number).encode(), key=name.encode())
+        with translated():
+            newest = self._written.get(name)
+            if newest is None or not newest.is_before(number):
+                newest = self._newest(name)
+            while newest.is_before(number):
+                last = TxAppend(
+                    self.tracking_stream, record, only_if=Unchanged(name, newest.offset)
+                )
+                try:
+                    receipt = self.client.transact([*appends, last])
+                except ConditionFailed as failed:
+                    if failed.facts.get("part_index") != len(appends):
+                        raise
+                    newest = self._newest(name)
+                else:
+                    self._written[name] = _Tracked(number, receipt.appends[-1].first_offset)
+                    return receipt
+        raise IntegrityError(f"{name} is tracked up to {newest.notification_id}; came {number}")
+
+    def _newest(self, application_name: str) -> _Tracked:
+        try:
+            record = self.client.get(self.tracking_stream, application_name, consistency=FRESH)
+        except UnknownKey as unknown:
+            # An operator's tombstone makes a follower start over.
+            deleted_at = unknown.facts.get("deleted_at")
+            return _Tracked(None, deleted_at if isinstance(deleted_at, int) else -1)
+        return _Tracked(int(record.value or 0), record.offset or 0)
