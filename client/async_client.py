@@ -36,7 +36,7 @@ from .calls.reads import ReadCalls
 from .calls.streams import StreamCalls
 from .calls.tokens import TokenCalls
 from .consumer.consumer import Consumer
-from .errors import BatchTooLarge, Refused
+from .errors import BatchTooLarge, Refused, UnknownStream
 from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConfig
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
 from .protocol import wire
@@ -119,6 +119,7 @@ class AsyncClient(
         only_if: Condition | Sequence[Condition] | None = None,
         idempotency_key: str | None = None,
         compression: str | None = None,
+        create: bool = False,
         timeout: float | None = None,
     ) -> Receipt:
         """Append one record, or a list as one atomic batch, exactly once.
@@ -127,7 +128,8 @@ class AsyncClient(
         stream's next offset; `only_if` only if an `Unchanged` or `NoMatch` condition holds, or all
         of a list. An `idempotency_key` makes repeats by other processes safe too: they get the
         first receipt. `compression` (`zstd` or `lz4`) compresses the batch before it is sent, if
-        that makes it smaller. Raises ConditionFailed, with `actual`, if a condition does not hold.
+        that makes it smaller. `create` creates a missing stream, with the default settings. Raises
+        ConditionFailed, with `actual`, if a condition does not hold.
         """
         name = checked_stream(stream)
         records = records_of(value, key=key, headers=headers, timestamp=timestamp)
@@ -139,23 +141,36 @@ class AsyncClient(
             checked_key(idempotency_key)
         attempts = self._attempts(timeout)
         packed = await _packed(records, compression)
+        append = self._append_creating if create else self._append
         if idempotency_key is not None:
-            return await self._append_with_key(name, packed, idempotency_key, conditions, attempts)
+            try:
+                return await append(
+                    name, packed.with_stamp(), attempts, conditions, idempotency_key
+                )
+            except Refused as refusal:
+                raise settled(
+                    refusal, unanswered=attempts.unanswered, if_offset=conditions.settled_by
+                ) from None
 
         async def send(stamp: Stamp) -> Receipt:
-            return await self._append(name, packed.with_stamp(stamp), attempts, conditions)
+            return await append(name, packed.with_stamp(stamp), attempts, conditions)
 
         return await self._pool.append(name, send, attempts, if_offset=conditions.settled_by)
 
-    async def _append_with_key(
-        self, stream: str, packed: Packed, key: str, conditions: Conditions, attempts: Attempts
+    async def _append_creating(
+        self,
+        stream: str,
+        body: bytes,
+        attempts: Attempts,
+        conditions: Conditions,
+        key: str | None = None,
     ) -> Receipt:
+        """Append; if the stream is missing, create it and send the same batch again."""
         try:
-            return await self._append(stream, packed.with_stamp(), attempts, conditions, key)
-        except Refused as refusal:
-            raise settled(
-                refusal, unanswered=attempts.unanswered, if_offset=conditions.settled_by
-            ) from None
+            return await self._append(stream, body, attempts, conditions, key)
+        except UnknownStream:
+            await self._create_for_append(stream, attempts.deadline)
+        return await self._append(stream, body, attempts, conditions, key)
 
     async def _append(
         self,
@@ -203,9 +218,19 @@ class AsyncClient(
         compression: str | None = None,
         buffer_bytes: int = 32 * 1024 * 1024,
         batch_records: int = BATCH_RECORDS_MAX,
+        create: bool = False,
         timeout: float | None = None,
     ) -> BatchingProducer:
-        """Return a producer that collects records into batches; see `BatchingProducer`."""
+        """Return a producer that collects records into batches; see `BatchingProducer`.
+
+        With `create`, its first batch creates a missing stream, with the default settings.
+        """
+
+        async def register(deadline: float) -> RegisteredProducer:
+            if create:
+                await self._create_for_append(stream, deadline)
+            return await self._register(deadline)
+
         config = ProducerConfig(
             linger_ms=linger_ms,
             batch_bytes=batch_bytes,
@@ -219,7 +244,7 @@ class AsyncClient(
             checked_stream(stream),
             config,
             append=self._append,
-            register=self._register,
+            register=register,
             on_close=self._producers.discard,
             bind_loop=self._caller.lifetime.check_loop,
         )

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import suppress
 
 from ..answers.streams import StreamInfo, log_start_from, stream_info_from, streams_from
 from ..arguments import checked_config, checked_count, checked_stream
-from ..errors import UnknownStream
+from ..errors import StreamExists, UnknownStream
 from ..partitions import partition_of
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.retry import Attempts
 from .base import Calls
 
 
@@ -35,6 +37,12 @@ class StreamCalls(Calls):
             shape["partitions"] = checked_count("partitions", partitions, least=1)
         call = Call("PUT", _stream_path(name), body=wire.json_body(shape), writes=True)
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+
+    async def _create_for_append(self, name: str, deadline: float) -> None:
+        """Create a stream unless it exists. Raises Refused alone, since no record is at stake."""
+        call = Call("PUT", _stream_path(name), body=b"{}")
+        with suppress(StreamExists):  # with other settings
+            await self._caller.call(call, Attempts(deadline), stream_info_from)
 
     async def stream(self, name: str, *, timeout: float | None = None) -> StreamInfo:
         """Return a stream's settings, offsets and size. Raises UnknownStream."""

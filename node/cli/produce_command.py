@@ -139,6 +139,7 @@ class Tally:
     help="Append all as one batch, only if the stream's next offset is this one.",
 )
 @click.option("--idempotency-key", metavar="K", help="Append all as one batch, once per key.")
+@click.option("--create", is_flag=True, help="Create STREAM if it is missing.")
 @server_option
 @json_option
 @on_loop
@@ -155,6 +156,7 @@ async def produce(
     batch: int | None,
     if_offset: int | None,
     idempotency_key: str | None,
+    create: bool,
     server: str | None,
     as_json: bool,
 ) -> None:
@@ -203,11 +205,15 @@ async def produce(
                             if_offset=if_offset,
                             idempotency_key=idempotency_key,
                             compression=compression,
+                            create=create,
                         )
                         tally.add(range(receipt.first_offset, receipt.last_offset + 1))
                     else:
                         producer = client.producer(
-                            stream, batch_records=batch or 10_000, compression=compression
+                            stream,
+                            batch_records=batch or 10_000,
+                            compression=compression,
+                            create=create,
                         )
                         await _append_each(producer, tally, lines, records, count_more)
             finally:

@@ -56,6 +56,8 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     """The offset that a packed batch's first record must get. Other bodies have a field `if`."""
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
     """A packed batch's other conditions, as the JSON of the field `if` in other bodies."""
+    create: Literal[0, 1] = 0
+    """The switch that, at 1, first creates a missing stream, with the default settings."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):

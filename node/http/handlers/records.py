@@ -13,6 +13,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ....common.headers import merged, to_stored
 from ....common.moments import due_header, due_ms, looks_like_seconds, to_ms
+from ....replication.errors import UnknownStream
 from ....replication.state.settings import APPEND_BYTES
 from ....replication.types import Append, ProducerStamp
 from ....storage.batches.record import Record, encode_records, record_size
@@ -28,6 +29,7 @@ from ...requests.writes.conditions import Condition, conditions_of, given_bytes,
 from ...stream_settings import RECORDS_MAX
 from ..answers import answer
 from ..bodies import BATCHES
+from ..first_append import append_creating
 from ..request import Request
 
 SLICE_RECORDS: Final = 1000
@@ -198,10 +200,12 @@ async def append_records(
     else:
         batch = build_append(stream, body, await to_records(body), key, context)
         if batch.max_timestamp is not None:
-            await check_newest(context, body, batch)
+            await check_newest(context, body, batch, creates=bool(query.create))
         batch = await compressed(context.stream_config(stream), batch)
-    receipt = await context.live_replica().writes.append(batch, timeout_s=query.timeout_ms / 1000)
-    return answer(request, receipt)
+    timeout_s = query.timeout_ms / 1000
+    if query.create:
+        return answer(request, await append_creating(request, batch, timeout_s))
+    return answer(request, await context.live_replica().writes.append(batch, timeout_s=timeout_s))
 
 
 def _sent(query: AppendQuery, stream: str, key: str | None, body: bytes) -> Sent:
@@ -261,11 +265,18 @@ def build_append(
     )
 
 
-async def check_newest(context: Context, body: JsonAppend | MsgpackAppend, batch: Append) -> None:
+async def check_newest(
+    context: Context, body: JsonAppend | MsgpackAppend, batch: Append, *, creates: bool = False
+) -> None:
     """Refuse timestamps in seconds, in JSON only: released clients send msgpack and must go on."""
     newest = batch.max_timestamp or 0
     if isinstance(body, JsonAppend) and looks_like_seconds(newest):
-        info = context.live_replica().reads.stream(batch.stream)
+        try:
+            info = context.live_replica().reads.stream(batch.stream)
+        except UnknownStream:
+            if not creates:
+                raise
+            raise invalid("timestamp", f"{newest} may be seconds: ms are wanted") from None
         await check_unit(context, info, newest)
 
 
