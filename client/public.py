@@ -1,7 +1,7 @@
 """The names that `cute_logger` and `cute_logger.client` export."""
 
 from .answers.cluster import ClusterInfo, LimitInfo, NodeInfo
-from .answers.conditions import NoMatch, Unchanged
+from .answers.conditions import NoMatch, NoMatchAny, Unchanged
 from .answers.groups import (
     CommitReceipt,
     GroupInfo,
@@ -14,7 +14,7 @@ from .answers.groups import (
     TxJob,
     TxReceipt,
 )
-from .answers.indexes import IndexInfo, SearchPage
+from .answers.indexes import IndexInfo, QueryResult, SearchPage
 from .answers.jobs import JobInfo
 from .answers.streams import Page, Receipt, StreamInfo
 from .answers.tokens import TokenInfo
@@ -103,6 +103,7 @@ __all__ = [
     "MixedOutcome",
     "NoLeader",
     "NoMatch",
+    "NoMatchAny",
     "NodeInfo",
     "NotCaughtUp",
     "NotReady",
@@ -112,6 +113,7 @@ __all__ = [
     "Page",
     "ProducerExpired",
     "ProducerFenced",
+    "QueryResult",
     "Receipt",
     "Record",
     "RecordTooLarge",

@@ -182,6 +182,12 @@ class Client:
     def search(self, *args: Any, **terms: Any) -> SyncIterator[Record]:
         return each_record(self._thread, self._client.search_pages(*args, **terms))
 
+    query = _waits_for(AsyncClient.query)
+
+    @takes_as(AsyncClient.query_pages)
+    def query_pages(self, *args: Any, **options: Any) -> SyncIterator[SearchPage]:
+        return each_page(self._thread, self._client.query_pages(*args, **options))
+
     # --- groups and transactions
 
     commit_offset = _waits_for(AsyncClient.commit_offset)

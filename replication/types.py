@@ -26,16 +26,34 @@ class ProducerStamp(msgspec.Struct, frozen=True):
     """Number of the batch among those that this producer sent to this stream, from 0."""
 
 
+class AskedTerm(msgspec.Struct, frozen=True):
+    """A term of a query as a client gave it: a secondary index has one of these values."""
+
+    index: str | None
+    """Name of the secondary index; None for the key."""
+    values: Sequence[tuple[bytes, TermType]]
+
+
+AskedItems = Sequence[Sequence[AskedTerm]]
+"""A query: a record matches if it meets all terms of any item."""
+
+
 @dataclass(frozen=True, slots=True)
 class NoRecord:
-    """A condition: no record after an offset has this value, as its key or in a secondary index."""
+    """A condition: no record after an offset matches a query."""
 
-    value: bytes
+    items: AskedItems
     after: int
     """The offset; -1 requires that there is no such record at all."""
-    index: str | None = None
-    """Name of the secondary index; None for the key."""
-    type: TermType = "auto"
+    is_query: bool = True
+    """False for a key or a single value, which need no feature level."""
+
+    @classmethod
+    def with_value(
+        cls, value: bytes, after: int, index: str | None = None, type_: TermType = "auto"
+    ) -> NoRecord:
+        """Return the condition on one value of a secondary index, or without one on a key."""
+        return cls([[AskedTerm(index, [(value, type_)])]], after, is_query=False)
 
 
 class Append(msgspec.Struct, frozen=True):

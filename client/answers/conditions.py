@@ -2,8 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
+
+TermValue: TypeAlias = str | bytes | float | bool | None
+"""A value in a query. A str or bytes is exactly that text, and a number is a number."""
+TermValues: TypeAlias = TermValue | Sequence[TermValue] | set[str] | frozenset[str]
+QueryItem: TypeAlias = Sequence[tuple[str, TermValues]] | Mapping[str, TermValues]
+"""Terms that a record has to meet, all of them: each is the name of a secondary index with a value,
+or with a list of values of which one is enough. An item without terms matches every record.
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,5 +36,23 @@ class NoMatch:
     eq: str | float | bool
     after: int
 
+    @staticmethod
+    def any(*items: QueryItem | Sequence[QueryItem], after: int = -1) -> NoMatchAny:
+        """Return the condition that no record after offset `after` matches any of the items.
 
-Condition: TypeAlias = Unchanged | NoMatch
+        An item is a list of terms that all have to be met, such as `[("type", ["Joined", "Left"]),
+        ("tag", "course:1")]`: the name of a secondary index, and a value or a list of which one is
+        enough. A str is exactly that text.
+        """
+        return NoMatchAny(items, after)
+
+
+@dataclass(frozen=True, slots=True)
+class NoMatchAny:
+    """A condition of an append, made by `NoMatch.any`: no record after `after` matches a query."""
+
+    items: Sequence[QueryItem | Sequence[QueryItem]]
+    after: int
+
+
+Condition: TypeAlias = Unchanged | NoMatch | NoMatchAny

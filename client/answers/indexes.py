@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from ..protocol.wire import record_from
 from ..record import Record
+from .conditions import NoMatchAny
 from .decoding import Decoder, field_of, list_of
 
 
@@ -17,7 +18,7 @@ class IndexInfo:
     kind: str
     """`btree` or `bloom`."""
     on: str
-    """`key`, `header:NAME` or `value:/json/pointer`."""
+    """`key`, `header:NAME` or `value:/json/pointer`; of arrays `header:NAME[]`, `value:/tags/*`."""
     state: str
     """`building` until the index has caught up once, then `ready`."""
     coverage: float
@@ -36,6 +37,17 @@ class SearchPage:
     """First offset that the search did not look at."""
     index: int
     """Raft index that the answering node had applied."""
+
+
+@dataclass(frozen=True, slots=True)
+class QueryResult:
+    """The records that matched a query at one moment."""
+
+    records: list[Record]
+    high_watermark: int
+    """The stream's high watermark at that moment."""
+    condition: NoMatchAny
+    """The condition, for `only_if`, that no record after those looked at matches the query."""
 
 
 index_from = Decoder(IndexInfo)

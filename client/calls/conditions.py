@@ -6,8 +6,9 @@ import base64
 import json
 from typing import NamedTuple
 
-from ..answers.conditions import NoMatch, Unchanged
+from ..answers.conditions import NoMatch, NoMatchAny, Unchanged
 from ..arguments import checked_count, checked_index
+from .query_items import packed_items
 from .terms import is_mistakable, text_of
 
 
@@ -56,17 +57,21 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
             raise TypeError(f"key: bytes or str are wanted, not {type(key).__name__}")
         raw = key.encode() if isinstance(key, str) else key
         key_b64 = base64.b64encode(raw).decode()
-        return "unchanged", {"key_b64": key_b64, "since": _checked(condition.since)}
+        return "unchanged", {"key_b64": key_b64, "since": checked_after(condition.since)}
     if isinstance(condition, NoMatch):
         if not isinstance(condition.eq, str | int | float):
             raise TypeError(f"eq: a str or a number is wanted, not {type(condition.eq).__name__}")
-        name, after = checked_index(condition.index), _checked(condition.after)
+        name, after = checked_index(condition.index), checked_after(condition.after)
         shape = {"index": name, "eq": text_of("eq", condition.eq), "after": after}
         return "no_match", shape | ({"type": "text"} if is_mistakable(condition.eq) else {})
+    if isinstance(condition, NoMatchAny):
+        after = checked_after(condition.after)
+        return "no_match", {"any": packed_items(condition.items), "after": after}
     raise TypeError(f"only_if: Unchanged or NoMatch are wanted, not {type(condition).__name__}")
 
 
-def _checked(offset: object) -> int:
+def checked_after(offset: object) -> int:
+    """Return `offset` if it is an offset or -1. Raises TypeError, ValueError."""
     if not isinstance(offset, int) or isinstance(offset, bool):
         raise TypeError(f"an offset is wanted, not {type(offset).__name__}")
     if offset < -1:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
+from datetime import datetime
 from typing import Any
 
+from ...common.moments import moment_ms, parse_place
+from ..answers.conditions import NoMatch, QueryItem
 from ..answers.indexes import (
     IndexInfo,
+    QueryResult,
     SearchPage,
     index_from,
     indexes_from,
@@ -21,10 +25,14 @@ from ..record import Record
 from ..signatures import takes_as
 from ..transport.call import Call
 from .base import each_record
+from .conditions import checked_after
+from .query_items import packed_items
 from .read_options import CONSISTENCIES, ORDERS
 from .terms import Term, TermCalls, index_path, text_of
 
 KINDS = ("btree", "bloom")
+_PAGE_RECORDS = 10_000
+"""Most records of a page that a node gives."""
 
 
 class IndexCalls(TermCalls):
@@ -41,6 +49,8 @@ class IndexCalls(TermCalls):
         timeout: float | None = None,
     ) -> IndexInfo:
         """Create a secondary index on `key`, `header:NAME` or `value:/json/pointer`.
+
+        `header:NAME[]` and `value:/tags/*` index every element of a JSON array.
 
         Succeeds if the same index exists. Appends continue while it is built, and searches are
         right from the start. An index of this name with another definition is rebuilt only with
@@ -145,3 +155,94 @@ class IndexCalls(TermCalls):
         The arguments are as in `search_page`.
         """
         return each_record(self.search_pages(*args, **terms))
+
+    async def query_pages(
+        self,
+        stream: str,
+        *items: QueryItem | Sequence[QueryItem],
+        after: int | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
+        order: str = "asc",
+        limit: int = 500,
+        cursor: str | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        session_token: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncGenerator[SearchPage, None]:
+        """Yield the records of `query` as pages of up to `limit`, all with one `high_watermark`.
+
+        A page may be short, even empty. Its `cursor` resumes the same query, at any node.
+        """
+        checked_choice("consistency", consistency, CONSISTENCIES)
+        checked_choice("order", order, ORDERS)
+        body: dict[str, object] = {
+            "any": packed_items(items),
+            "after": None if after is None else checked_after(after),
+            "order": order,
+            "limit": checked_count("limit", limit, least=1),
+        }
+        for name, time in (("from_time", from_time), ("to_time", to_time)):
+            if time is not None:
+                body[name] = moment_ms(name, time, parse_place)
+        query = self._freshness(consistency, max_lag_ms, session_token)
+        path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+        while True:
+            call = Call("POST", path, query=query, body=wire.json_body(body | {"cursor": cursor}))
+            page = await self._caller.call(call, self._attempts(timeout), search_page_from)
+            self._caller.session.see(page.index)
+            yield page
+            cursor = page.cursor
+            if cursor is None:
+                return
+
+    async def query(
+        self,
+        stream: str,
+        *items: QueryItem | Sequence[QueryItem],
+        after: int | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
+        order: str = "asc",
+        limit: int | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        session_token: int | None = None,
+        timeout: float | None = None,
+    ) -> QueryResult:
+        """Return the records that match any of the items at one moment: all, or the first `limit`.
+
+        Items are as in `NoMatch.any`, and the result's `condition` holds until another record
+        matches. `after` is an offset; `[from_time, to_time)` bounds the records' timestamps.
+        Records come by offset, with `order` "desc" the newest first. `session_token` is what other
+        reads call `after`. For more records than memory holds, use `query_pages`.
+
+        Raises UnknownStream, UnknownIndex, InvalidRequest; OffsetTrimmed if records after `after`
+        are gone.
+        """
+        pages = self.query_pages(
+            stream,
+            *items,
+            after=after,
+            from_time=from_time,
+            to_time=to_time,
+            order=order,
+            limit=_PAGE_RECORDS if limit is None else min(limit, _PAGE_RECORDS),
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            session_token=session_token,
+            timeout=timeout,
+        )
+        records: list[Record] = []
+        async with aclosing(pages):
+            async for page in pages:
+                records += page.records
+                if limit is not None and len(records) >= limit:
+                    break
+        is_cut = limit is not None and (len(records) > limit or page.cursor is not None)
+        records = records[:limit]
+        # The newer matches that `limit` left out are unknown to the caller.
+        seen = records[-1].offset if is_cut and order == "asc" else page.high_watermark - 1
+        assert seen is not None
+        return QueryResult(records, page.high_watermark, NoMatch.any(*items, after=seen))

@@ -170,6 +170,7 @@ def _failure(request: Request, error: Exception) -> web.Response:
     if not isinstance(error, Problem | ReplicationError):
         logger.exception("request failed", extra={"request_id": request.id})
     writes = request.method not in ("GET", "HEAD", "OPTIONS", "QUERY")
+    writes &= request.address != "/v1/streams/{stream}/search"  # a POST that only reads
     response = problem_response(problem_of(error, writes=writes), request.id)
     if request.context.stopping or request.slot.is_surplus or _has_much_left(request):
         response.force_close()

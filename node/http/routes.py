@@ -207,6 +207,15 @@ ROUTES: Final = (
         _STREAM + "/keys/{key}", search.get_newest, Form(TextRecord, PackedRecord), search.KeyQuery
     ),
     _read(_STREAM + "/search", search.search_records, _FOUND, search.SearchQuery),
+    Route(
+        "POST",
+        _STREAM + "/search",
+        search.search_by_query,
+        _FOUND,
+        StreamQuery,
+        Form(search.QueryBody),
+        needs="read",
+    ),
     _read(_STREAM + "/indexes", indexes.list_indexes, indexes.Indexes),
     _read(_INDEX, indexes.get_index, IndexInfo),
     _write(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from ..engine.guards import AppendCondition, Guard, Watch, condition_failed
-from ..errors import unknown_stream
+from ..errors import NotReady, unknown_stream
 from ..search.searches import Searches
 from ..state.commands import AppendBatch, Transact
 from ..state.machine import StateMachine
@@ -29,10 +29,22 @@ async def guard_of(
         stream = machine.streams.get(name)
         if stream is None:
             raise unknown_stream(name)
+        if condition.is_query:
+            check_query_level(machine)
+        query, start = searches.query(stream, condition.items), condition.after + 1
         # The condition's offset may lie ahead: a new leader has not applied everything yet.
-        checked_to = max(stream.next_offset, condition.after + 1)
-        found = await searches.first_broken(stream, condition)
+        checked_to = max(stream.next_offset, start)
+        watches.append(Watch(stream, query.accepts, checked_to, part_index))
+        found = await searches.first_match(stream, query, range(start, checked_to))
         if found is not None:
             raise condition_failed(found, part_index)
-        watches.append(Watch(stream, searches.accepts(stream, condition), checked_to, part_index))
     return Guard(command, watches, machine, knows_all=knows_all)
+
+
+def check_query_level(machine: StateMachine) -> None:
+    """Raise NotReady until all members know queries and indexes on arrays (feature level 6)."""
+    if machine.feature_level < 6:
+        raise NotReady(
+            "a member of the cluster runs an older build, which knows neither queries nor indexes"
+            " on arrays"
+        )

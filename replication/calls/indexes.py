@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 
 from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
@@ -10,10 +11,12 @@ from ..errors import unknown_index
 from ..indexes.indexer import Indexer
 from ..indexes.tree_content import find_source
 from ..search.cursors import unpack_cursor
-from ..search.parts import FilterCounts
+from ..search.parts import FilterCounts, Page
+from ..search.query_pages import AskedQuery, query_page
 from ..search.terms import Asked, Terms
 from ..state.commands import CreateIndex, DropIndex
 from ..state.index_definitions import IndexInfo, refusal_to_replace
+from .conditions import check_query_level
 from .reads import Reads, lag_ms
 from .writes import Writes
 
@@ -68,10 +71,13 @@ class Indexes:
         UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
         """
         found = self._engine.machine.streams.get(stream)
-        if found is not None and not replaces:  # apply checks it only from feature level 6 on
-            refusal = refusal_to_replace(stream, name, found.indexes.get(name), on)
-            if refusal is not None:
-                raise refusal
+        known = found.indexes.get(name) if found is not None else None
+        # Apply checks it only from feature level 6 on.
+        if not replaces and (refusal := refusal_to_replace(stream, name, known, on)) is not None:
+            raise refusal
+        # An older leader would find nothing in it, and let every condition hold.
+        if find_source(on).is_array and (known is None or known.on != on):
+            check_query_level(self._engine.machine)
         command = CreateIndex(stream, name, kind, on, self._writes.wall_ms(), replaces)
         definition, created = await self._writes.call(command, timeout_s)
         return self._indexer.describe(stream, name, definition), created
@@ -152,6 +158,39 @@ class Indexes:
             core.term(),
             lag_ms(core),
             Terms(asked, find_source(info.on)).types(),
+        )
+
+    async def query(
+        self, stream: str, asked: AskedQuery, *, limit: int, bytes_max: int, cursor: str | None
+    ) -> SearchResult:
+        """Return one page of the records that match a query, as of the first page.
+
+        Raises UnknownStream, UnknownIndex, BadSearch, OffsetTrimmed, NotReady.
+        """
+        found, core = self._reads.find(stream), self._engine.core
+        check_query_level(self._engine.machine)
+        applied_index = core.applied_index()
+        coverage = min((self.info(stream, name).coverage for name in asked.indexes), default=1.0)
+        records, next_cursor, high_watermark = await query_page(
+            self._reads.searches,
+            found,
+            asked,
+            Page(limit, bytes_max),
+            cursor=cursor,
+            applied_index=applied_index,
+            find_timestamp=partial(self._reads.find_timestamp, stream),
+        )
+        return SearchResult(
+            records,
+            next_cursor,
+            coverage,
+            found.identity,
+            found.oldest_offset,
+            high_watermark,
+            applied_index,
+            core.term(),
+            lag_ms(core),
+            {},
         )
 
     async def newest(self, stream: str, key: bytes, as_of: int | None = None) -> StoredRecord:

@@ -1,4 +1,4 @@
-"""Conditions on a stream's records: none with a key, or a secondary index's value, from an offset.
+"""Conditions on a stream's records: none after an offset has a key, or matches a query.
 
 Apply cannot look such things up: it only touches memory, and a secondary index is each node's own.
 The leader can, and what it finds is final: an entry is committed only behind exactly the log that
@@ -40,7 +40,7 @@ class Verdict(Enum):
     WAIT = auto()
     """A command under way may break the condition, or may itself be refused."""
     LOOK_AGAIN = auto()
-    """The stream was replaced, or memory lacks some of the records applied since the check."""
+    """The stream or an index was replaced, or memory lacks records applied since the check."""
 
 
 class AppendCondition(NamedTuple):
@@ -58,6 +58,8 @@ class Watch:
         self, stream: Stream, accepts: Accepts, checked_to: int, part_index: int | None = None
     ) -> None:
         self.stream = stream
+        self.indexes = dict(stream.indexes)
+        """The definitions by which the condition was understood."""
         self.part_index = part_index
         """Number of the append within its transaction; None outside of one."""
         self._accepts = accepts
@@ -120,6 +122,8 @@ class Guard:
             return Verdict.HOLDS  # apply answers it, whatever its conditions are
         for watch in self._watches:
             if self._machine.streams.get(watch.stream.name) is not watch.stream:
+                return Verdict.LOOK_AGAIN
+            if watch.indexes != watch.stream.indexes:
                 return Verdict.LOOK_AGAIN
             found = watch.follow(self._machine.recent)
             if isinstance(found, int):

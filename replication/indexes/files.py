@@ -39,6 +39,9 @@ class IndexFiles:
         self._root = root
         self._disk_id = disk_id
         self._durable = durable
+        self.of_arrays: set[IndexRef] = set()
+        """Indexes with an array source. A build without those fills their files differently, so
+        neither build may trust the other's."""
         self._trees: dict[IndexRef, ValueIndex] = {}
         self._loaded: OrderedDict[tuple[IndexRef, int], SegmentFilter] = OrderedDict()
         self._loaded_bytes = 0
@@ -49,7 +52,8 @@ class IndexFiles:
         return f"{self._root}/{stream_id:010d}/{name}"
 
     def _identity(self, ref: IndexRef) -> bytes:
-        return f"{self._disk_id} {ref[0]} {ref[1]}".encode()
+        edition = " array" if ref in self.of_arrays else ""
+        return f"{self._disk_id} {ref[0]} {ref[1]}{edition}".encode()
 
     # ---- on the index thread
 

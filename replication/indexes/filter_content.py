@@ -101,7 +101,7 @@ class FilterContent:
         reached = read.offset
         for batch in batches:
             records = records_of(batch, read)
-            values = [value for value in map(self.source.find, records) if value is not None]
+            values = [value for record in records for value in self.source.values(record)]
             building.add(map(encode, values))
             count += len(values)
             reached = batch.next_offset

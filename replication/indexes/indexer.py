@@ -152,6 +152,7 @@ class Indexer:
         ]
         for ref in gone:
             del self._contents[ref]
+            self.files.of_arrays.discard(ref)
             self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, ref))
         for ref, (stream, name) in wanted.items():
             if ref not in self._contents:
@@ -183,6 +184,8 @@ class Indexer:
 
     def _add(self, content: TreeContent | FilterContent) -> None:
         self._contents[content.ref] = content
+        if content.source.is_array:
+            self.files.of_arrays.add(content.ref)
         self._order = deque(self._contents.values())
         self._look_at = 0.0
 

@@ -9,12 +9,13 @@ import logging
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 from typing import Final, Protocol, TypeAlias
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
+from ...storage.indexes.leapfrog import Run, TreeView
 from ...storage.indexes.tree_check import TreeCheck, TreeSum
 from ...storage.indexes.value_tree import ValueIndex, Witness
 from ...storage.indexes.values import Source, source_of
@@ -104,6 +105,8 @@ class TreeContent:
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
         """Sorted lists of entries not committed yet. Changed on the index thread only."""
+        self._fresh: tuple[Run, ...] = ()
+        """The same lists for searches, once the tree is ready. Changed on the loop only."""
         self._parts: Iterator[tuple[list[bytes], bool]] | None = None
         self._count = 0
         self._sum = TreeSum()
@@ -115,6 +118,13 @@ class TreeContent:
         self._prune_below = 0
         self._check: TreeCheck | None = None
         self._check_at = 0.0
+
+    def view(self) -> TreeView | None:
+        """Return the entries that there are now, committed or not; None without a tree."""
+        if self.tree is None:
+            return None
+        end = self._fresh[-1].end if self._fresh else self.through
+        return TreeView(self.tree, self.through, self._fresh, end)
 
     def plan(self, now: float) -> Plan:
         stream = self.stream
@@ -180,6 +190,7 @@ class TreeContent:
         self._opened = self.tree = None
         self.through = self.reached = self._count = 0
         self._runs, self._parts, self._sum = [], None, TreeSum()
+        self._fresh = ()
         self._witness = self._pending_since = self._prune_at = self._check = None
         self.is_ready = False
 
@@ -198,15 +209,17 @@ class TreeContent:
         entries.sort()
         self._runs.append(entries)
         self._sum = self._sum.plus(TreeSum.of(entries))
-        return reached, len(entries), witness
+        return reached, entries, witness
 
     def digested(self, result: object, read: Read, now: float) -> None:
         if self.tree is None:
             self._check_witness(result, read.offset)
             return
         assert isinstance(result, tuple)
-        self.reached, count, self._witness = result
-        self._count += count
+        self.reached, entries, self._witness = result
+        self._count += len(entries)
+        if self.is_ready:
+            self._fresh += (Run(self.reached, entries),)
 
     def _check_witness(self, batch: object, offset: int) -> None:
         """Trust the tree if its newest batch still has the same term and Raft index.
@@ -245,7 +258,7 @@ class TreeContent:
             if is_last:
                 self.through = reached
                 self.records += count
-                self._count = 0
+                self._count, self._fresh = 0, ()
                 self._pending_since = None
                 self._has_caught_up(end)
 
@@ -321,12 +334,13 @@ def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
     yield rest, True
 
 
+@lru_cache(1024)
 def find_source(on: str) -> Source:
     """Return the source that `on` names; one that finds nothing if this version lacks it."""
     try:
         return source_of(on)
     except ValueError:
-        return source_of("key")._replace(find=lambda record: None, entries=lambda records: [])
+        return source_of("key")._replace(values=lambda record: (), entries=lambda records: [])
 
 
 def records_of(batch: Batch, read: Read) -> list[StoredRecord]:

@@ -1,7 +1,8 @@
 """Search cursors: opaque to clients, good on every node.
 
 A cursor has the secondary index's id, so that one of another definition is refused; a digest of the
-search; and the Raft index that its page showed, so that the next page sees no less.
+search; and the Raft index that its page showed, so that the next page sees no less. In a search by
+query the digest covers the ids of all its indexes.
 """
 
 from __future__ import annotations
@@ -23,7 +24,19 @@ _TEXT: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CHARS_MAX}}}", re.ASCII)
 _Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=511)]
 
 
-class Cursor(msgspec.Struct, frozen=True, array_like=True):
+class Moment(msgspec.Struct, frozen=True, array_like=True):
+    """The bounds that the first page of a search by query fixes for all pages."""
+
+    start: Number
+    """Offset below which no record is wanted."""
+    high_watermark: Number
+    from_ms: Number
+    """Earliest timestamp wanted: `-10m` must not move from page to page."""
+    to_ms: Number
+    """Timestamp from which on no record is wanted."""
+
+
+class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     version: int
     stream_id: Number
     index_id: Number
@@ -33,6 +46,7 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
     """The next offset in a search by offset; the last one looked at in a search by value."""
     value: _Value | None
     """Encoded value of the last record looked at; None in a search by offset."""
+    moment: Moment | None = None
 
     @property
     def hit(self) -> Hit | None:
@@ -40,13 +54,18 @@ class Cursor(msgspec.Struct, frozen=True, array_like=True):
 
 
 def pack_cursor(
-    stream_id: int, index_id: int, digest: bytes, applied_index: int, position: int | Hit
+    stream_id: int,
+    index_id: int,
+    digest: bytes,
+    applied_index: int,
+    position: int | Hit,
+    moment: Moment | None = None,
 ) -> str:
     offset, value = position, None
     if isinstance(position, Hit):
         offset, value = position.offset, position.value
     assert isinstance(offset, int)
-    cursor = Cursor(_VERSION, stream_id, index_id, digest, applied_index, offset, value)
+    cursor = Cursor(_VERSION, stream_id, index_id, digest, applied_index, offset, value, moment)
     return base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).rstrip(b"=").decode()
 
 

@@ -2,25 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Final
 
 from ...storage.batches.record import StoredRecord
 from ...storage.indexes.tree_entries import Hit
-from ...storage.indexes.values import Source, source_of
+from ...storage.indexes.values import Value, source_of, text
 from ..errors import BadSearch, NotReady, OffsetTrimmed, UnknownKey, unknown_index
 from ..indexes.files import KEY
 from ..indexes.filter_content import FilterContent
 from ..indexes.indexer import Indexer
-from ..indexes.tree_content import find_source
+from ..indexes.tree_content import TreeContent, find_source
 from ..runtime import clock
 from ..state.index_definitions import BLOOM, BTREE, IndexDefinition
 from ..state.stream import Stream
-from ..types import NoRecord
+from ..types import AskedItems, AskedTerm
+from .by_value import ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
 from .parts import FilterCounts, Page, Reader
+from .query import Query, Term
 from .search import Search
-from .terms import Asked, Terms
+from .terms import Asked, Terms, parsed
 
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
@@ -49,25 +50,32 @@ class Searches:
 
         Raises UnknownIndex, UnknownStream, BadSearch, NotReady.
         """
-        definition = _definition(stream, index)
-        source = find_source(definition.on)
-        terms = Terms(asked, source)
-        if definition.kind == BLOOM and terms.point is None:
+        definition = definition_of(stream, index)
+        terms = Terms(asked, find_source(definition.on))
+        if definition.kind == BLOOM and terms.eq is None:
             raise BadSearch("eq: a bloom index finds nothing else", field="eq")
-        at = None if cursor is None else _checked(unpack_cursor(cursor), stream, definition, asked)
-        search = self._of_index(stream, definition, terms, source, Page(limit, bytes_max))
+        at = (
+            None
+            if cursor is None
+            else checked_cursor(cursor, stream, definition.id, asked.digest())
+        )
+        page, end = Page(limit, bytes_max), stream.next_offset
         position: int | Hit | None
-        if terms.point is None:
-            position = await search.by_value(at.hit if at is not None else None)
-        elif asked.is_descending:
-            position = await search.down(at.offset if at is not None else stream.next_offset)
+        if terms.eq is None:
+            tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
+            by_value = ValueSearch(stream, terms, self._reader, page, tree=tree, hurry=hurry)
+            position = await by_value.after(at.hit if at is not None else None)
         else:
-            position = await search.up(at.offset if at is not None else 0)
+            search = self.of(stream, Query([[self._term(stream, definition, [terms.eq])]]), page)
+            if asked.is_descending:
+                position = await search.down(0, min(at.offset, end) if at is not None else end)
+            else:
+                position = await search.up(at.offset if at is not None else 0, end)
         if position is None:
-            return search.page.records, None
+            return page.records, None
         digest = asked.digest()
         next_cursor = pack_cursor(stream.id, definition.id, digest, applied_index, position)
-        return search.page.records, next_cursor
+        return page.records, next_cursor
 
     async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
         """Return the newest record of the key, at or below offset `as_of`.
@@ -87,8 +95,8 @@ class Searches:
         if as_of is not None:
             top = min(stream.next_offset, as_of + 1)
         while top is not None:
-            search = self._for_key(stream, key, tree=self._key_index(stream))
-            top = await search.down(top)
+            search = self._for_key(stream, key)
+            top = await search.down(0, top)
             if search.page.records:
                 return _kept(search.page.records[0])
             if clock.now() > deadline:
@@ -99,66 +107,7 @@ class Searches:
         """Return the first offset from `offset` on that the key's filters do not rule out."""
         if not stream.log_start_offset <= offset < stream.next_offset:
             return offset
-        return await self._for_key(stream, key, tree=None).skip_up(offset)
-
-    async def first_broken(self, stream: Stream, condition: NoRecord) -> int | None:
-        """Return the offset of the first record that breaks the condition; None if it holds.
-
-        Raises UnknownIndex, BadSearch, OffsetTrimmed if records that it speaks of are gone.
-        """
-        at: int | None = condition.after + 1
-        while at is not None:
-            if at < stream.log_start_offset:
-                raise OffsetTrimmed(
-                    f"whether there was such a record from offset {at} on is not known any more",
-                    log_start_offset=stream.log_start_offset,
-                    high_watermark=stream.next_offset,
-                )
-            search = self._for_condition(stream, condition)
-            at = await search.up(at)
-            if search.page.records:
-                return search.page.records[0].offset
-        return None
-
-    def accepts(self, stream: Stream, condition: NoRecord) -> Callable[[StoredRecord], bool]:
-        """Return a test for the records that the condition is about. UnknownIndex, BadSearch."""
-        source, terms = self._asked_by(stream, condition)
-
-        def accept(record: StoredRecord) -> bool:
-            value = source.find(record)
-            return value is not None and terms.accept(value)
-
-        return accept
-
-    def _asked_by(self, stream: Stream, condition: NoRecord) -> tuple[Source, Terms]:
-        source = _KEYS
-        if condition.index is not None:
-            source = find_source(_definition(stream, condition.index).on)
-        return source, Terms(Asked(eq=condition.value, type=condition.type), source)
-
-    def _for_condition(self, stream: Stream, condition: NoRecord) -> Search:
-        if condition.index is None:
-            return self._for_key(stream, condition.value, tree=self._key_index(stream))
-        definition = _definition(stream, condition.index)
-        source, terms = self._asked_by(stream, condition)
-        return self._of_index(stream, definition, terms, source, Page(1, 1))
-
-    def _of_index(
-        self, stream: Stream, index: IndexDefinition, terms: Terms, source: Source, page: Page
-    ) -> Search:
-        is_tree = index.kind != BLOOM
-        return Search(
-            stream,
-            terms,
-            source.find,
-            self._reader,
-            tree=self._indexer.tree(stream, index.id) if is_tree else None,
-            filters=None if is_tree else self._indexer.filters(stream, index.id),
-            files=self._indexer.files,
-            counts=self.counts,
-            page=page,
-            hurry=self._indexer.hurry,
-        )
+        return await self._for_key(stream, key).skip_up(offset)
 
     async def skip_absent_down(
         self, stream: Stream, key: bytes, start: int, top: int
@@ -166,30 +115,61 @@ class Searches:
         """Return `Search.skip_down` for the key: the next segment down that may have it."""
         if not stream.log_start_offset <= start < top <= stream.next_offset:
             return top, start
-        return await self._for_key(stream, key, tree=None).skip_down(start, top)
+        return await self._for_key(stream, key).skip_down(start, top)
 
-    def _for_key(self, stream: Stream, key: bytes, tree: IndexDefinition | None) -> Search:
-        return Search(
-            stream,
-            Terms(Asked(eq=key, is_descending=True), _KEYS),
-            _KEYS.find,
-            self._reader,
-            tree=self._indexer.tree(stream, tree.id) if tree is not None else None,
-            filters=self._key_filters(stream),
-            files=self._indexer.files,
-            counts=self.counts,
-            page=Page(1, 1),
-            hurry=self._indexer.hurry,
+    async def first_match(self, stream: Stream, query: Query, offsets: range) -> int | None:
+        """Return the first of the offsets whose record matches; None if there is none.
+
+        Raises OffsetTrimmed if some of those records are gone.
+        """
+        at: int | None = offsets.start
+        while at is not None:
+            check_kept(stream, at)
+            search = self.of(stream, query, _one_record())
+            start, at = at, await search.up(at, offsets.stop)
+            if search.page.records:
+                return search.page.records[0].offset
+            check_kept(stream, start)  # a search passes over what is trimmed while it waits
+        return None
+
+    def of(self, stream: Stream, query: Query, page: Page) -> Search:
+        """Return a search that fills `page`."""
+        files = self._indexer.files
+        return Search(stream, query, self._reader, page, files=files, counts=self.counts)
+
+    def query(self, stream: Stream, items: AskedItems, times: range | None = None) -> Query:
+        """Parse a query by the stream's indexes as they are now. UnknownIndex, BadSearch."""
+        return Query([[self._parsed(stream, term) for term in item] for item in items], times)
+
+    def _parsed(self, stream: Stream, asked: AskedTerm) -> Term:
+        if asked.index is None:
+            return self._key_term(stream, [text(key) for key, _ in asked.values])
+        definition = definition_of(stream, asked.index)
+        source = find_source(definition.on)
+        return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
+
+    def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
+        tree, filters = (
+            self._indexer.tree(stream, index.id),
+            self._indexer.filters(stream, index.id),
         )
+        return Term(find_source(index.on), values, tree, filters)
 
-    def _key_index(self, stream: Stream) -> IndexDefinition | None:
+    # ---- keys
+
+    def _for_key(self, stream: Stream, key: bytes) -> Search:
+        return self.of(stream, Query([[self._key_term(stream, [text(key)])]]), _one_record())
+
+    def _key_term(self, stream: Stream, keys: list[Value]) -> Term:
+        tree = self._key_tree(stream)
+        is_enough = tree is not None and tree.is_ready
+        return Term(_KEYS, keys, tree, None if is_enough else self._key_filters(stream))
+
+    def _key_tree(self, stream: Stream) -> TreeContent | None:
         """Return the stream's btree index on key; of several, the one that covers most."""
-        found = [index for index in stream.indexes.values() if (index.kind, index.on) == _BTREE_KEY]
-        return max(found, key=lambda index: self._through(stream, index), default=None)
-
-    def _through(self, stream: Stream, index: IndexDefinition) -> int:
-        tree = self._indexer.tree(stream, index.id)
-        return tree.through if tree is not None and tree.tree is not None else -1
+        ids = [each.id for each in stream.indexes.values() if (each.kind, each.on) == _BTREE_KEY]
+        trees = [tree for each in ids if (tree := self._indexer.tree(stream, each)) is not None]
+        return max(trees, key=lambda tree: -1 if tree.tree is None else tree.through, default=None)
 
     def _key_filters(self, stream: Stream) -> FilterContent | None:
         """Return a bloom index on key, else the key filters; one segment alone needs none."""
@@ -202,7 +182,7 @@ class Searches:
         return self._indexer.key_filters(stream)
 
 
-def _definition(stream: Stream, index: str) -> IndexDefinition:
+def definition_of(stream: Stream, index: str) -> IndexDefinition:
     """Return a secondary index's definition. Raises UnknownIndex."""
     definition = stream.indexes.get(index)
     if definition is None:
@@ -216,9 +196,25 @@ def _kept(record: StoredRecord) -> StoredRecord:
     return record
 
 
-def _checked(cursor: Cursor, stream: Stream, index: IndexDefinition, asked: Asked) -> Cursor:
-    if cursor.stream_id != stream.id or cursor.index_id != index.id:
+def _one_record() -> Page:
+    return Page(1, 1, looks_ahead=False)
+
+
+def check_kept(stream: Stream, offset: int) -> None:
+    """Raise OffsetTrimmed if records from `offset` on are gone, so that none can be ruled out."""
+    if offset < stream.log_start_offset:
+        raise OffsetTrimmed(
+            f"whether there was such a record from offset {offset} on is not known any more",
+            log_start_offset=stream.log_start_offset,
+            high_watermark=stream.next_offset,
+        )
+
+
+def checked_cursor(text: str, stream: Stream, index_id: int, digest: bytes) -> Cursor:
+    """Decode a cursor. Raises BadSearch unless it belongs to this stream, index and search."""
+    cursor = unpack_cursor(text)
+    if cursor.stream_id != stream.id or cursor.index_id != index_id:
         raise BadSearch("cursor: the index has been defined anew since", field="cursor")
-    if cursor.digest != asked.digest():
+    if cursor.digest != digest:
         raise BadSearch("cursor: it belongs to another search", field="cursor")
     return cursor

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_digest
 
+from ...storage.batches.record import StoredRecord
 from ...storage.indexes.values import (
     FALSE,
     NULL,
@@ -66,35 +66,21 @@ class Terms:
         """Parse `asked`. Raises BadSearch."""
         _check(asked)
         self.is_descending = asked.is_descending
-        self.point: bytes | None = None
-        """The value of `eq`, encoded as in a secondary index; None for a range."""
-        self.needle: bytes | None = None
-        """Bytes that every batch with a match has in it."""
-        parse = _parser(asked.type, source)
-        self._eq = self._ge = self._lt = None
+        self._source = source
         self._prefix = asked.prefix
-        if asked.eq is not None:
-            self._eq = parse(asked.eq)
-            self.point = encode(self._eq)
-            self.needle = source.needle(self._eq.exact) if source.needle else None
-        if asked.ge is not None:
-            self._ge = parse(asked.ge)
-        if asked.lt is not None:
-            self._lt = parse(asked.lt)
-        self._low, self._high = self._span()
+        self.eq, self._ge, self._lt = (
+            None if term is None else parsed(term, asked.type, source)
+            for term in (asked.eq, asked.ge, asked.lt)
+        )
 
     def types(self) -> dict[str, str]:
         """Return what each of `eq`, `ge` and `lt` was taken for."""
-        given = {"eq": self._eq, "ge": self._ge, "lt": self._lt}
+        given = {"eq": self.eq, "ge": self._ge, "lt": self._lt}
         return {name: _TYPES[value.rank] for name, value in given.items() if value is not None}
 
     def span(self) -> tuple[bytes, bytes]:
-        """Return the range `[low, high)` of tree keys that may be accepted."""
-        return self._low, self._high
-
-    def _span(self) -> tuple[bytes, bytes]:
-        if self._eq is not None and self.point is not None:
-            return self.point, self.point + _LAST
+        """Return the range `[low, high)` of tree keys that a range or prefix may accept."""
+        assert self.eq is None
         if self._prefix is not None:
             low = bytes([TEXT]) + escaped(self._prefix)
             return low, _behind(low)
@@ -104,10 +90,21 @@ class Terms:
         high = encode(self._lt)
         return low, high + _LAST if is_cut(self._lt) else high
 
-    def accept(self, value: Value) -> bool:
-        """Return whether a record with this value matches."""
-        if self._eq is not None:
-            return value == self._eq
+    def accepted(self, record: StoredRecord) -> list[Value]:
+        """Return those of the record's values that match."""
+        return [value for value in self._source.values(record) if self._accept(value)]
+
+    def accepts(self, record: StoredRecord) -> bool:
+        """Return whether the record matches."""
+        return bool(self.accepted(record))
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return True: the bytes of a batch do not tell whether a value lies in a range."""
+        return True
+
+    def _accept(self, value: Value) -> bool:
+        if self.eq is not None:
+            return value == self.eq
         if self._prefix is not None:
             return value.rank == TEXT and value.exact.startswith(self._prefix)
         is_open = self._ge is None or self._lt is None
@@ -116,24 +113,20 @@ class Terms:
         return (self._ge is None or value >= self._ge) and (self._lt is None or value < self._lt)
 
 
-def _parser(type_: TermType, source: Source) -> Callable[[bytes], Value]:
-    """Return the function that parses a term into a value."""
+def parsed(term: bytes, type_: TermType, source: Source) -> Value:
+    """Return the value that a term means, in every search and condition. Raises BadSearch."""
     if type_ == "auto":
-        return source.parse
+        return source.parse(term)
     if type_ == "text":
-        return text
-
-    def parse(term: bytes) -> Value:
-        value = parse_literal(term)
-        if value == text(term):
-            raise BadSearch(
-                "type: this term is no number, text, true, false or null in JSON", field="type"
-            )
-        if source.needle is not None and value.rank != TEXT:
-            raise BadSearch("type: keys and headers are texts", field="type")
-        return value
-
-    return parse
+        return text(term)
+    value = parse_literal(term)
+    if value == text(term):
+        raise BadSearch(
+            "type: this term is no number, text, true, false or null in JSON", field="type"
+        )
+    if not source.is_json and value.rank != TEXT:
+        raise BadSearch("type: keys and headers are texts", field="type")
+    return value
 
 
 def _check(asked: Asked) -> None:

@@ -74,7 +74,7 @@ def find_entries(
     """Return the entries in `[start, end)` as `ValueIndex.find` says."""
     hits: list[Hit] = []
     last: Hit | None = None
-    for number, key in enumerate(_keys(cursor, start, end, is_reverse)):
+    for number, key in enumerate(keys_between(cursor, start, end, is_reverse)):
         if len(hits) == count_max or number == visits_max:
             return Found(through, hits, last)
         last = split(key)
@@ -83,7 +83,10 @@ def find_entries(
     return Found(through, hits, None)
 
 
-def _keys(cursor: lmdb.Cursor, start: bytes, end: bytes, is_reverse: bool) -> Iterator[bytes]:
+def keys_between(
+    cursor: lmdb.Cursor, start: bytes, end: bytes, is_reverse: bool
+) -> Iterator[bytes]:
+    """Yield the entries in `[start, end)`, descending if `is_reverse`."""
     if is_reverse:
         is_there = cursor.prev() if cursor.set_range(end) else cursor.last()
         if not is_there:

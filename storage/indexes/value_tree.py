@@ -230,15 +230,23 @@ class ValueIndex:
         Only records in `offsets` and below `through` count: entries above it may be incomplete.
         Stops after `count_max` hits, or after visiting `visits_max` entries. Raises BadIndex.
         """
+        with self.reading() as (cursor, through):
+            if cursor is None:
+                return Found(0, [], None)
+            return find_entries(
+                cursor, start, end, offsets, count_max, visits_max, through, is_reverse
+            )
+
+    @contextmanager
+    def reading(self) -> Iterator[tuple[lmdb.Cursor | None, int]]:
+        """Yield a cursor on the last commit, and its `through`; None and 0 if closed. BadIndex."""
         with _translating_errors(), self._replacing:
             if self._is_closed:
-                return Found(0, [], None)
+                yield None, 0
+                return
             with self._env.begin() as transaction, transaction.cursor() as cursor:
                 packed = transaction.get(META_KEY)
-                through = _decode(packed).through if packed is not None else 0
-                return find_entries(
-                    cursor, start, end, offsets, count_max, visits_max, through, is_reverse
-                )
+                yield cursor, _decode(packed).through if packed is not None else 0
 
     def prune(self, at: bytes, below: int, visits_max: int) -> bytes | None:
         """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.

@@ -1,10 +1,15 @@
-"""The value by which a secondary index finds a record, and its order-preserving encoding.
+"""The values by which a secondary index finds a record, and their order-preserving encoding.
 
 A *source* says where the value is: `key`, `header:NAME`, or `value:` and a JSON pointer (RFC 6901;
 `value:` alone is the whole value). A value's bytes count as JSON if all of them are one JSON text,
 else as msgpack if they are one msgpack object; otherwise the record is not in the index. Nor is one
 that has nothing there, an array or object there, NaN, a document nested deeper than NESTING_MAX or
 larger than DOCUMENT_BYTES_MAX. Nothing that a client can send raises.
+
+An *array source* gives a record many values: `header:NAME[]` the elements of a header that is a
+JSON array, and `*` in a pointer every element of the array at that place. What is no array counts
+as an array of one, so that a condition does not overlook it. A header named `NAME[]` and a member
+named `*` count too, as they did before there were array sources.
 
 Values are ordered null < false < true < numbers < texts. Numbers are compared exactly, whatever
 their size and type; texts (msgpack's binary too) byte by byte. In an index a value is
@@ -22,12 +27,13 @@ from __future__ import annotations
 import math
 import re
 import struct
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
 import msgspec
 
+from ...common.headers import HEADER_LIST, from_stored, pairs_of
 from ..batches.record import StoredRecord
 
 NESTING_MAX: Final = 64
@@ -46,6 +52,9 @@ _EXACT = 0x80
 _TEXT_TAG = bytes([TEXT])
 _END = b"\0\0"
 _BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
+_EACH = "*"
+_texts_decoder = msgspec.json.Decoder(list[str])
+_elements_decoder = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 TermType: TypeAlias = Literal["auto", "text", "json"]
@@ -63,35 +72,45 @@ class Value(NamedTuple):
     """The number or the bytes; 0 for null, false and true."""
 
 
-Find: TypeAlias = Callable[[StoredRecord], Value | None]
+Find: TypeAlias = Callable[[StoredRecord], Sequence[Value]]
 
 
 class Source(NamedTuple):
-    """The place of a record's indexed value, as functions that extract and parse such values."""
+    """The place of a record's indexed values, as functions that extract such values."""
 
-    find: Find
-    """A function that returns a record's value, None if it has none."""
+    values: Find
+    """A function that returns a record's values: one at most, unless `is_array`."""
     entries: Callable[[Iterable[StoredRecord]], list[bytes]]
-    """A function that returns the tree keys (encoded value, offset) of the records with a value."""
-    parse: Callable[[bytes], Value]
-    """A function that parses a search term: as text, or as a JSON scalar if values are JSON."""
-    needle: Callable[[bytes], bytes] | None
-    """A function that returns bytes found in every batch with a given text; None for JSON."""
+    """A function that returns the distinct tree keys (encoded value, offset) of records."""
+    needle: Callable[[bytes], bytes] = bytes
+    """A function that returns bytes found in every batch with a given text, unless escaped."""
+    is_json: bool = False
+    """True if the values have JSON's types; else all are texts."""
+    is_array: bool = False
+
+    @property
+    def may_be_escaped(self) -> bool:
+        """True if a batch may spell a text in other ways too, with a backslash."""
+        return self.is_json or self.is_array
+
+    def parse(self, term: bytes) -> Value:
+        """Parse a search term: as text, or as a JSON scalar if the values are JSON."""
+        return parse_literal(term) if self.is_json else text(term)
 
 
 def source_of(on: str) -> Source:
-    """Parse `key`, `header:NAME`, `value:` or `value:/pointer`. Raises ValueError."""
+    """Parse `key`, `header:NAME`, `header:NAME[]`, `value:` or `value:/pointer`. ValueError."""
     kind, colon, rest = on.partition(":")
     if kind == "key" and not colon:
-        return Source(_find_key, _key_entries, text, needle=_counted)
+        return Source(_key, _key_entries, needle=_counted)
+    if kind == "header" and rest.endswith("[]") and rest != "[]":
+        return _source(partial(_header_elements, rest[:-2]), is_json=False, is_array=True)
     if kind == "header" and rest:
-        return _source(lambda record: _header(record.headers, rest), text, needle=bytes)
+        return _source(partial(_header, rest), is_json=False, is_array=False)
     if kind == "value" and colon:
         parts = _parts(rest)
-        find = partial(_inside, parts)
-        # No needle: JSON can spell one text in many ways.
-        return _source(lambda record: find(record.value), parse_literal, needle=None)
-    raise ValueError("wanted key, header:NAME or value:/json/pointer")
+        return _source(partial(_inside, parts), is_json=True, is_array=_EACH in parts)
+    raise ValueError("wanted key, header:NAME, header:NAME[] or value:/json/pointer")
 
 
 def _counted(key: bytes) -> bytes:
@@ -99,14 +118,15 @@ def _counted(key: bytes) -> bytes:
     return bytes([len(key) & 0xFF]) + key
 
 
-def _source(
-    find: Find, parse: Callable[[bytes], Value], *, needle: Callable[[bytes], bytes] | None
-) -> Source:
+def _source(values: Find, *, is_json: bool, is_array: bool) -> Source:
     def entries(records: Iterable[StoredRecord]) -> list[bytes]:
-        found = [(find(record), record.offset) for record in records]
-        return [encode(value) + _OFFSET(offset) for value, offset in found if value is not None]
+        found = [
+            encode(value) + _OFFSET(record.offset) for record in records for value in values(record)
+        ]
+        # A tree holds an entry once, and its checksum has to agree.
+        return list(dict.fromkeys(found)) if is_array else found
 
-    return Source(find, entries, parse, needle)
+    return Source(values, entries, is_json=is_json, is_array=is_array)
 
 
 def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
@@ -120,14 +140,38 @@ def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
     ]
 
 
-def _find_key(record: StoredRecord) -> Value | None:
+def _key(record: StoredRecord) -> Sequence[Value]:
     key = record.key
-    return None if key is None else Value(TEXT, key)
+    return () if key is None else (Value(TEXT, key),)
 
 
-def _header(headers: Mapping[str, str], name: str) -> Value | None:
-    found = headers.get(name)
-    return None if found is None else Value(TEXT, found.encode())
+def _header(name: str, record: StoredRecord) -> Sequence[Value]:
+    found = record.headers.get(name)
+    return () if found is None else (Value(TEXT, found.encode()),)
+
+
+def _header_elements(name: str, record: StoredRecord) -> Sequence[Value]:
+    headers = record.headers
+    given = [headers[name]] if name in headers else []
+    if HEADER_LIST in headers:  # Kafka's clients write an array as a repeated header
+        pairs = pairs_of(from_stored(headers))
+        given = [each for key, each in pairs if key == name and isinstance(each, str)]
+    found = [Value(TEXT, element) for each in given for element in _elements(each)]
+    return [*found, *_header(f"{name}[]", record)]
+
+
+def _elements(header: str) -> list[bytes]:
+    """Return a JSON array's texts, and its other scalars as they are spelled; else `header`."""
+    try:
+        return [each.encode() for each in _texts_decoder.decode(header)]
+    except _BAD_DOCUMENT:
+        pass
+    try:
+        spelled = [bytes(each) for each in _elements_decoder.decode(header)]
+    except _BAD_DOCUMENT:
+        return [header.encode()]
+    scalars = (each for each in spelled if each[:1] not in b"[{")
+    return [parse_literal(each).exact if each[:1] == b'"' else each for each in scalars]
 
 
 def _parts(pointer: str) -> list[str]:
@@ -142,28 +186,29 @@ def _parts(pointer: str) -> list[str]:
     return [part.replace("~1", "/").replace("~0", "~") for part in parts]
 
 
-def _inside(parts: list[str], data: bytes | None) -> Value | None:
+def _inside(parts: list[str], record: StoredRecord) -> Sequence[Value]:
+    data = record.value
     if not data or len(data) > DOCUMENT_BYTES_MAX:
-        return None
+        return ()
     try:
-        found = _document(data)
+        found = [_document(data)]
     except _BAD_DOCUMENT:
-        return None
-    if len(data) > NESTING_MAX and _is_deep(found):
-        return None
+        return ()
+    if len(data) > NESTING_MAX and _is_deep(found[0]):
+        return ()
     for part in parts:
-        if isinstance(found, dict):
-            if part not in found:
-                return None
-            found = found[part]
-        elif isinstance(found, list):
-            place = _place(part)
-            if place is None or place >= len(found):
-                return None
-            found = found[place]
-        else:
-            return None
-    return value_of(found)
+        found = [child for item in found for child in _children(item, part)]
+    return [value for item in found if (value := value_of(item)) is not None]
+
+
+def _children(item: Any, part: str) -> Sequence[Any]:
+    """Return what one part of a JSON pointer names in a decoded item."""
+    if isinstance(item, dict) and part in item:
+        return (item[part],)
+    if part == _EACH:
+        return item if isinstance(item, list) else (item,)
+    place = _place(part) if isinstance(item, list) else None
+    return () if place is None else item[place : place + 1]
 
 
 def _place(part: str) -> int | None:

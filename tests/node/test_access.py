@@ -51,6 +51,7 @@ WAYS = {
     "GET /v1/streams/{stream}/idempotency/{key}": Way("read", f"{S}/idempotency/k"),
     "GET /v1/streams/{stream}/keys/{key}": Way("read", f"{S}/keys/k?as_of=1"),
     "GET /v1/streams/{stream}/search": Way("read", f"{S}/search?index=by-key&eq=k"),
+    "POST /v1/streams/{stream}/search": Way("read", f"{S}/search", {"any": [[]]}),
     "GET /v1/streams/{stream}/indexes": Way("read", f"{S}/indexes"),
     "GET /v1/streams/{stream}/indexes/{index}": Way("read", f"{S}/indexes/by-key"),
     "PUT /v1/streams/{stream}/indexes/{index}": Way(

@@ -45,14 +45,13 @@ asked = st.one_of(
 
 
 def expected(records: list[StoredRecord], on: str, asked: Asked) -> list[int]:
-    source = source_of(on)
-    wanted = Terms(asked, source)
-    found: list[Any] = []
-    for record in records:
-        value = source.find(record)
-        if value is not None and wanted.accept(value):
-            place = b"" if asked.eq is not None else encode(value)
-            found.append((place, record.offset))
+    wanted = Terms(asked, source_of(on))
+    first = max if asked.is_descending else min
+    found: list[Any] = [
+        (first(map(encode, values)), record.offset)
+        for record in records
+        if (values := wanted.accepted(record))
+    ]
     return [offset for _, offset in sorted(found, reverse=asked.is_descending)]
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import partial
 from itertools import pairwise
 
 import msgpack
@@ -10,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from cute_logger.common.headers import mapping_of, to_stored
 from cute_logger.storage.batches.record import StoredRecord
 from cute_logger.storage.indexes.values import (
     FALSE,
@@ -23,12 +25,18 @@ from cute_logger.storage.indexes.values import (
     is_cut,
     parse_literal,
     source_of,
+    value_of,
 )
 from support.extent import extent
 
 
 def record(value: bytes | None, key: bytes | None = None, **headers: str) -> StoredRecord:
     return StoredRecord(0, 0, key, value, headers)
+
+
+def one(on: str, of: StoredRecord) -> Value | None:
+    (value,) = source_of(on).values(of) or [None]
+    return value
 
 
 numbers = st.one_of(
@@ -94,14 +102,14 @@ def test_long_texts_are_cut_and_keep_their_order(one: bytes, other: bytes) -> No
 def test_a_pointer_finds_a_scalar_or_nothing(on: str, value: bytes, found: Value | None) -> None:
     if found is not None and found.exact == 10**30 // 81:
         found = Value(NUMBER, 123456789012345678901234567890)
-    assert source_of(on).find(record(value)) == found
+    assert one(on, record(value)) == found
 
 
 def test_keys_and_headers_are_texts() -> None:
-    assert source_of("key").find(record(b"v", b"\xff")) == Value(TEXT, b"\xff")
-    assert source_of("key").find(record(b"v")) is None
-    assert source_of("header:h:x").find(record(b"v", None, **{"h:x": "5"})) == Value(TEXT, b"5")
-    assert source_of("header:h").find(record(None)) is None
+    assert one("key", record(b"v", b"\xff")) == Value(TEXT, b"\xff")
+    assert one("key", record(b"v")) is None
+    assert one("header:h:x", record(b"v", None, **{"h:x": "5"})) == Value(TEXT, b"5")
+    assert one("header:h", record(None)) is None
     assert source_of("key").parse(b"5") == Value(TEXT, b"5")
 
 
@@ -130,7 +138,7 @@ def test_what_is_asked_for_is_json_if_it_can_be() -> None:
 
 @pytest.mark.parametrize("depth", [60, 70, 900, 200_000])
 def test_deep_values_are_not_indexed(depth: int) -> None:
-    find = source_of("value:/a").find
+    find = partial(one, "value:/a")
     nested = b"[" * depth + b"]" * depth
     found = find(record(b'{"a": 1, "b": ' + nested + b"}"))
     assert (found is not None) is (depth < 64)
@@ -141,5 +149,50 @@ def test_deep_values_are_not_indexed(depth: int) -> None:
 @given(st.one_of(st.binary(max_size=40), st.text(max_size=20).map(json.dumps).map(str.encode)))
 def test_no_value_raises(value: bytes) -> None:
     for on in ("value:", "value:/a", "value:/0/0"):
-        found = source_of(on).find(record(value))
+        found = one(on, record(value))
         assert found is None or encode(found)
+
+
+@pytest.mark.parametrize(
+    ("headers", "found"),
+    [
+        ({"tags": '["a", "b\\u00e4", "a"]'}, ["a", "bä", "a"]),
+        ({"tags": "[]"}, []),
+        ({"tags": "course:1"}, ["course:1"]),
+        ({"tags": '["a"'}, ['["a"']),
+        ({"tags": '[1.50, "x\\n", true, ["deep"], {"a": 1}]'}, ["1.50", "x\n", "true"]),
+        ({"tags": "[" * 100_000 + "]" * 100_000}, ["[" * 100_000 + "]" * 100_000]),
+        ({"tags[]": '["a"]', "other": "b"}, ['["a"]']),
+        (to_stored(mapping_of([("tags", "a"), ("tags", None), ("tags", '["b"]')])), ["a", "b"]),
+    ],
+    ids=range(8),
+)
+def test_a_header_gives_the_elements_of_its_array(
+    headers: dict[str, str], found: list[str]
+) -> None:
+    values = source_of("header:tags[]").values(record(b"", None, **headers))
+    assert list(values) == [Value(TEXT, each.encode()) for each in found]
+
+
+@pytest.mark.parametrize(
+    ("on", "document", "found"),
+    [
+        ("value:/tags/*", {"tags": ["a", 2, None, ["b"], {"c": 1}]}, ["a", 2, None]),
+        ("value:/tags/*", {"tags": "a"}, ["a"]),
+        ("value:/tags/*", {"tags": {"*": "a", "b": "c"}}, ["a"]),
+        ("value:/tags/*", {"other": ["a"]}, []),
+        ("value:/*/*", [["a"], ["b", "c"]], ["a", "b", "c"]),
+        ("value:/lines/*/sku", {"lines": [{"sku": "a"}, {}, {"sku": 7}]}, ["a", 7]),
+        ("value:/tags/*", {"tags": list(range(5_000))}, list(range(5_000))),
+    ],
+    ids=range(7),
+)
+def test_a_star_gives_every_element(on: str, document: object, found: list[object]) -> None:
+    for value in (json.dumps(document).encode(), msgpack.packb(document)):
+        assert list(source_of(on).values(record(value))) == list(map(value_of, found))
+
+
+def test_a_record_has_each_entry_once() -> None:
+    tags = [1, 1.0, "a", "a", "x" * 500 + "1", "x" * 500 + "2"]
+    entries = source_of("value:/*").entries([record(json.dumps(tags).encode())])
+    assert len(entries) == len(set(entries)) == 3

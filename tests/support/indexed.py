@@ -15,6 +15,8 @@ from cute_logger.replication.indexes.indexer import Indexer
 from cute_logger.replication.measures import Measures
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
+from cute_logger.replication.search.parts import Page
+from cute_logger.replication.search.query_pages import AskedQuery, query_page
 from cute_logger.replication.search.searches import Searches
 from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.sim.world.disk import SimDisk
@@ -25,6 +27,7 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.types import AskedItems
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
@@ -142,6 +145,27 @@ class Indexed:
             offsets += [record.offset for record in records]
             if cursor is None:
                 return offsets
+
+    def query(self, asked: AskedQuery, limit: int = 3) -> list[int]:
+        """Offsets of all pages of a search by query."""
+        offsets: list[int] = []
+        cursor: str | None = None
+
+        async def find_timestamp(ms: int) -> int:
+            return 0
+
+        while True:
+            options = {"cursor": cursor, "applied_index": 1, "find_timestamp": find_timestamp}
+            page = query_page(self.searches, self.stream, asked, Page(limit, 200), **options)
+            records, cursor, _ = drive(page)
+            offsets += [record.offset for record in records]
+            if cursor is None:
+                return offsets
+
+    def first_match(self, items: AskedItems, after: int) -> int | None:
+        """Offset of the record that breaks a condition."""
+        query, end = self.searches.query(self.stream, items), self.stream.next_offset
+        return drive(self.searches.first_match(self.stream, query, range(after + 1, end)))
 
     def newest(self, key: bytes, as_of: int | None = None) -> StoredRecord:
         return drive(self.searches.newest(self.stream, key, as_of))

@@ -47,6 +47,7 @@ CODES: Final = {
     "get_receipt": ("no_leader", "not_caught_up", "unknown_idempotency_key"),
     "get_newest": ("unknown_key", "offset_trimmed", "beyond_high_watermark"),
     "search_records": ("unknown_index",),
+    "search_by_query": ("unknown_index", "offset_trimmed"),
     "get_index": ("unknown_index",),
     "put_index": ("unknown_stream",),
     "delete_index": ("unknown_index",),

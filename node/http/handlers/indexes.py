@@ -28,7 +28,8 @@ class IndexBody(msgspec.Struct, forbid_unknown_fields=True):
     kind: Literal["btree", "bloom"]
     """The kind of index. `btree`: equality, ranges, prefixes. `bloom`: equality alone; small."""
     on: Annotated[str, Meta(min_length=1, max_length=512)]
-    """The indexed part of a record: `key`, `header:NAME`, or `value:/json/pointer`."""
+    """The indexed part of a record: `key`, `header:NAME`, or `value:/json/pointer`. Every element
+    of an array: `header:NAME[]`, or `*` in the pointer, as in `value:/tags/*`."""
 
 
 class Indexes(msgspec.Struct):

@@ -1,8 +1,9 @@
-"""Searches: records by a secondary index, and the newest record of a key."""
+"""Searches: records by a secondary index or a query, and the newest record of a key."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import Annotated, Final, Generic, Literal
 from urllib.parse import unquote_to_bytes
 
@@ -10,16 +11,21 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from ....common.moments import END_MS
 from ....replication.calls.indexes import SearchResult
 from ....replication.errors import UnknownIndex, UnknownKey
+from ....replication.search.query_pages import AskedQuery
 from ....replication.search.terms import Asked
+from ....replication.types import StreamInfo
 from ....storage.batches.record import StoredRecord
 from ....storage.indexes.values import TermType
 from ...requests.admission.context import Context
 from ...requests.names import checked_index
 from ...requests.queries import Count, StreamQuery
 from ...requests.reads.freshness import before_refusing, check_lag, with_stream
-from ...requests.reads.pages import R, TextRecord, as_packed, as_text
+from ...requests.reads.pages import R, TextRecord, as_packed, as_text, checked_ms
+from ...requests.terms import Items, items_of
+from ...requests.writes.conditions import After
 from ..answers import answer, deliver, prefers_msgpack
 from ..request import Request, partitions_of, reach_level
 from .reads import answered
@@ -51,6 +57,26 @@ class SearchQuery(StreamQuery, frozen=True, kw_only=True):
     """Order of the results: by offset with `eq`, else by value; `desc` reverses it."""
 
 
+class QueryBody(msgspec.Struct, forbid_unknown_fields=True):
+    any: Items
+    """The query: a record matches if it meets all terms of any of these lists. `[[]]` matches all.
+    """
+    after: After | UnsetType | None = UNSET
+    """Find only records after this offset; refused if some of those were trimmed. Without it, all
+    records that are kept count."""
+    from_time: Count | str | UnsetType = UNSET
+    """Find only records with this timestamp or a later one. In ms since the Unix epoch, or as text:
+    `2026-01-31T12:00:00Z`, `-10m`."""
+    to_time: Count | str | UnsetType = UNSET
+    """Find only records with an earlier timestamp than this."""
+    limit: Annotated[int, Meta(ge=1, le=10_000)] | UnsetType = UNSET
+    """Most records to return; by default 500."""
+    cursor: str | UnsetType | None = UNSET
+    """The `cursor` of the previous page; the other fields stay the same."""
+    order: Literal["asc", "desc"] | UnsetType = UNSET
+    """Order of the records; `desc` returns the newest first."""
+
+
 class KeyQuery(StreamQuery, frozen=True, kw_only=True):
     as_of: Count | UnsetType = UNSET
     """Consider only records at or below this offset."""
@@ -66,14 +92,16 @@ class SearchPage(msgspec.Struct, Generic[R]):
     """The cursor of the next page, valid on any node; null at the end. A short or empty page may
     still have one."""
     coverage: float
-    """Share of the stream that the secondary index covers on this node, 0 to 1."""
+    """Share of the stream that the secondary index covers on this node, 0 to 1; of several, the
+    least."""
     log_start_offset: int
     high_watermark: int
     index: int
     term: int
     lag_ms: int
     types: dict[str, str]
-    """The types that `eq`, `ge` and `lt` were read as: `text`, `number`, `boolean` or `null`."""
+    """The types that `eq`, `ge` and `lt` were read as: `text`, `number`, `boolean` or `null`.
+    Empty in a search by query."""
     partitions: list[str] | UnsetType
     """Names of the stream's partitions, if it has several. Only the one asked for is searched."""
 
@@ -88,18 +116,72 @@ async def search_records(request: Request, query: SearchQuery) -> web.StreamResp
     index = checked_index("index", query.index)
     asked = _asked(request, query)
     cursor = None if isinstance(query.cursor, UnsetType) else query.cursor
-    context = request.context
     await _reach(request, query, cursor)
-    await with_stream(context, name, query.stream_id)
+    await with_stream(request.context, name, query.stream_id)
+    indexes = request.context.live_replica().indexes
+    search = partial(
+        indexes.search,
+        name,
+        index,
+        asked,
+        limit=query.limit,
+        bytes_max=PAGE_BYTES_MAX,
+        cursor=cursor,
+    )
+    return await _answer_page(request, query, search)
+
+
+async def search_by_query(
+    request: Request, query: StreamQuery, body: QueryBody
+) -> web.StreamResponse:
+    """Find the records that match a query, in order of offset.
+
+    All pages show the stream at one moment. Their `high_watermark` less one is the `after` of a
+    condition `no_match` with the same `any`, which holds as long as the result is still whole.
+    """
+    name, context = request.names["stream"], request.context
+    items, cursor = items_of(body.any, "any"), body.cursor or None
+    await _reach(request, query, cursor)
+    info = await with_stream(context, name, query.stream_id)
+    asked = AskedQuery(
+        items,
+        None if body.after is UNSET else body.after,
+        await _ms(context, info, "from_time", body.from_time, 0),
+        await _ms(context, info, "to_time", body.to_time, END_MS),
+        body.order == "desc",
+    )
+    if asked.after is not None and asked.after >= info.high_watermark:
+        await before_refusing(context)  # or the answer's `high_watermark` would lie before `after`
+    search = partial(
+        context.live_replica().indexes.query,
+        name,
+        asked,
+        limit=body.limit or 500,
+        bytes_max=PAGE_BYTES_MAX,
+        cursor=cursor,
+    )
+    return await _answer_page(request, query, search)
+
+
+async def _ms(
+    context: Context, info: StreamInfo, field: str, time: int | str | UnsetType, default: int
+) -> int:
+    return default if time is UNSET else await checked_ms(context, info, time, field)
+
+
+async def _answer_page(
+    request: Request, query: StreamQuery, search: Callable[[], Awaitable[SearchResult]]
+) -> web.StreamResponse:
+    context = request.context
     context.answers.take(_HELD_BYTES)
     try:
         try:
-            result = await _search(context, name, index, asked, query.limit, cursor)
+            result = await search()
         except UnknownIndex:
             await before_refusing(context)
-            result = await _search(context, name, index, asked, query.limit, cursor)
+            result = await search()
         check_lag(query, result.lag_ms)
-        body = await _describe(request, name, result)
+        body = await _describe(request, request.names["stream"], result)
         # Written out here: its bytes are counted until the client has them.
         response = answer(request, body)
         await deliver(request, response)
@@ -108,15 +190,7 @@ async def search_records(request: Request, query: SearchQuery) -> web.StreamResp
     return response
 
 
-async def _search(
-    context: Context, name: str, index: str, asked: Asked, limit: int, cursor: str | None
-) -> SearchResult:
-    return await context.live_replica().indexes.search(
-        name, index, asked, limit=limit, bytes_max=PAGE_BYTES_MAX, cursor=cursor
-    )
-
-
-async def _reach(request: Request, query: SearchQuery, cursor: str | None) -> None:
+async def _reach(request: Request, query: StreamQuery, cursor: str | None) -> None:
     """Wait until this node is as fresh as the query wants, and as the cursor's page was."""
     if cursor is not None:
         shown = request.context.live_replica().indexes.cursor_index(cursor)

@@ -79,7 +79,7 @@ async def first_offset(context: Context, query: ReadQuery, info: StreamInfo) -> 
     return query.offset
 
 
-async def check_unit(context: Context, info: StreamInfo, ms: int) -> None:
+async def check_unit(context: Context, info: StreamInfo, ms: int, field: str = "timestamp") -> None:
     """Raise Problem `invalid_request` for a time that seems to be in seconds.
 
     A stream whose records all have such times is exempt, so its writers keep working.
@@ -88,7 +88,7 @@ async def check_unit(context: Context, info: StreamInfo, ms: int) -> None:
         return
     first_in_ms = await context.live_replica().reads.find_timestamp(info.name, SECONDS_END)
     if not info.log_start_offset < info.high_watermark == first_in_ms:
-        raise invalid("timestamp", f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+        raise invalid(field, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
 
 
 async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) -> int:
@@ -96,12 +96,18 @@ async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) ->
 
     Raises Problem `invalid_request`.
     """
+    ms = await checked_ms(context, info, timestamp, "timestamp")
+    return await context.live_replica().reads.find_timestamp(info.name, ms)
+
+
+async def checked_ms(context: Context, info: StreamInfo, timestamp: int | str, field: str) -> int:
+    """Return the time in a request's `field`, in ms since the epoch. Raises Problem."""
     try:
         ms = parse_place(timestamp) if isinstance(timestamp, str) else timestamp
     except ValueError as error:
-        raise invalid("timestamp", str(error)) from error
-    await check_unit(context, info, ms)
-    return await context.live_replica().reads.find_timestamp(info.name, ms)
+        raise invalid(field, str(error)) from error
+    await check_unit(context, info, ms, field)
+    return ms
 
 
 def end_offset(query: ReadQuery) -> int:

@@ -14,6 +14,7 @@ from ....replication.types import NoRecord
 from ....storage.indexes.values import TermType
 from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
+from ..terms import Items, items_of
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 """An offset after which no matching record may exist; -1: none at all."""
@@ -29,17 +30,19 @@ class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
-    """The condition that a search of a secondary index for `eq` finds no record after `after`."""
+    """The condition that no record after `after` matches `any`, or has `eq` in `index`."""
 
-    index: str
-    """Name of a secondary index."""
-    eq: str | int | float | bool
-    """The value: a JSON number or boolean, or a text as in a search, where `"4711"` is the number
-    on a `value:` index unless `type` is `text`."""
     after: After
     """Offset after which no record may match; -1: none may match at all."""
-    type: TermType = "auto"
-    """Type of `eq`, as in a search."""
+    any: Items | UnsetType = UNSET
+    """A query: a record matches if it meets all terms of any of these lists. `[[]]` matches all."""
+    index: str | UnsetType = UNSET
+    """Name of a secondary index, instead of `any`."""
+    eq: str | int | float | bool | UnsetType = UNSET
+    """The value: a JSON number or boolean, or a text as in a search, where `"4711"` is the number
+    on a `value:` index unless `type` is `text`."""
+    type: TermType | UnsetType = UNSET
+    """Type of `eq`, as in a search; by default `auto`."""
 
 
 CONDITIONS_MAX: Final = 100
@@ -56,7 +59,7 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True):
     unchanged: Unchanged | Several[Unchanged] | UnsetType = UNSET
     """One or more keys that must have no new record."""
     no_match: NoMatch | Several[NoMatch] | UnsetType = UNSET
-    """One or more values for which a secondary index must find no new record."""
+    """One or more queries, or values of a secondary index, that no new record may match."""
 
 
 _condition_decoder: Final = msgspec.json.Decoder(Condition)
@@ -99,11 +102,22 @@ def records_excluded(condition: Condition) -> Iterator[NoRecord]:
         if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
             raise invalid("if.unchanged.key", "this field is needed")
         key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
-        yield NoRecord(key or b"", unchanged.since)
+        yield NoRecord.with_value(key or b"", unchanged.since)
     for no_match in _listed(condition.no_match):
-        eq = no_match.eq
-        term = eq.encode() if isinstance(eq, str) else msgspec.json.encode(eq)
-        yield NoRecord(term, no_match.after, no_match.index, no_match.type)
+        yield _no_record(no_match)
+
+
+def _no_record(no_match: NoMatch) -> NoRecord:
+    index, eq = no_match.index, no_match.eq
+    if no_match.any is not UNSET:
+        if not (index is eq is no_match.type is UNSET):
+            raise invalid("if.no_match.any", "index, eq and type belong into its terms")
+        return NoRecord(items_of(no_match.any, "if.no_match.any"), no_match.after)
+    if index is UNSET or eq is UNSET:
+        missing = "index" if index is UNSET else "eq"
+        raise invalid(f"if.no_match.{missing}", "this field is needed, or any")
+    term = eq.encode() if isinstance(eq, str) else msgspec.json.encode(eq)
+    return NoRecord.with_value(term, no_match.after, index, no_match.type or "auto")
 
 
 def _listed(given: T | list[T] | UnsetType) -> list[T]:

@@ -83,7 +83,8 @@ class Claimer(Caller):
         assert node.process is not None
         conditions = []
         if claim.since is not None:
-            conditions = [AppendCondition(STREAM, NoRecord(claim.key, claim.since), None)]
+            unchanged = NoRecord.with_value(claim.key, claim.since)
+            conditions = [AppendCondition(STREAM, unchanged, None)]
         try:
             size = len(command.body)
             answer(await node.process.writes.call_if(command, size, conditions, TIMEOUT_S))

@@ -180,26 +180,24 @@ class Searcher:
         end: int,
         found: list[StoredRecord],
     ) -> None:
-        source = source_of(on)
-        terms = Terms(asked, source)
+        terms = Terms(asked, source_of(on))
+        first = max if asked.is_descending else min
         written = {record.offset: record for record in self._written(stream)}
         text = f"{node.id}: {asked} on {on} of stream {stream.id} to {end}"
         places = []
         for record in found:
-            value = source.find(record)
+            values = terms.accepted(record)
             is_it = written.get(record.offset) == msgspec.structs.replace(record, timestamp=0)
-            if not is_it or value is None or not terms.accept(value):
+            if not is_it or not values:
                 self._world.checks.violate("wrong search", f"{text} finds {record}")
                 return
-            places.append((b"" if asked.eq is not None else encode(value), record.offset))
+            places.append((first(map(encode, values)), record.offset))
         if places != sorted(set(places), reverse=asked.is_descending):
             self._world.checks.violate("search out of order", f"{text} finds {places}")
         offsets = {record.offset for record in found}
         for record in written.values():
-            value = source.find(record)
-            is_wanted = value is not None and terms.accept(value)
             is_due = stream.log_start_offset <= record.offset < end
-            if is_wanted and is_due and record.offset not in offsets:
+            if terms.accepts(record) and is_due and record.offset not in offsets:
                 self._world.checks.violate("search misses", f"{text} lacks {record.offset}")
                 return
 

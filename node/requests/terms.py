@@ -1,0 +1,90 @@
+"""Queries as conditions and searches take them: items joined by OR, of terms joined by AND."""
+
+from __future__ import annotations
+
+import base64
+import math
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+from msgspec import UNSET, Meta, UnsetType
+
+from ...replication.types import AskedItems, AskedTerm
+from ...storage.indexes.values import TermType
+from .names import checked_index
+from .problems import invalid
+
+ITEMS_MAX: Final = 100
+TERMS_MAX: Final = 16
+"""Limit of one item's terms."""
+VALUES_MAX: Final = 100
+"""Limit of one term's values."""
+VALUES_IN_ALL_MAX: Final = 2_000
+"""Limit of the values in one query: they are parsed on the event loop, and each needs a seek."""
+
+
+class Base64(msgspec.Struct, forbid_unknown_fields=True):
+    """Bytes that are no UTF-8, which a key may be."""
+
+    b64: str
+    """The bytes, in base64."""
+
+
+TermValue: TypeAlias = str | int | float | bool | Base64 | None
+
+
+class Term(msgspec.Struct, forbid_unknown_fields=True):
+    """The records for which a secondary index has the value `eq`, or one of those `in` a list.
+
+    A value has the type that it is written in: `"4711"` is a text, `4711` a number. Keys and
+    headers are texts, so there both mean the text.
+    """
+
+    index: str
+    """Name of a secondary index."""
+    eq: TermValue | UnsetType = UNSET
+    """The value wanted."""
+    among: Annotated[list[TermValue], Meta(min_length=1, max_length=VALUES_MAX)] | UnsetType = (
+        msgspec.field(name="in", default=UNSET)
+    )
+    """The values wanted, instead of `eq`; one of them is enough."""
+    type: TermType | UnsetType = UNSET
+    """The way to read a string, as in a search for one value; by default `text`."""
+
+
+Item: TypeAlias = Annotated[list[Term], Meta(max_length=TERMS_MAX)]
+Items: TypeAlias = Annotated[list[Item], Meta(min_length=1, max_length=ITEMS_MAX)]
+
+
+def items_of(items: Items, field: str) -> AskedItems:
+    """Return the query in the body's `field`, as the replica takes it. Raises Problem."""
+    asked = [
+        [_term_of(term, f"{field}[{number}][{place}]") for place, term in enumerate(item)]
+        for number, item in enumerate(items)
+    ]
+    count = sum(len(term.values) for item in asked for term in item)
+    if count > VALUES_IN_ALL_MAX:
+        raise invalid(field, f"at most {VALUES_IN_ALL_MAX} values in all; came {count}")
+    return asked
+
+
+def _term_of(term: Term, field: str) -> AskedTerm:
+    if (term.eq is UNSET) == (term.among is UNSET):
+        raise invalid(f"{field}.eq", "one of eq and in is wanted")
+    given = [term.eq] if term.eq is not UNSET else term.among or []
+    index = checked_index(f"{field}.index", term.index)
+    return AskedTerm(index, [_typed(each, term.type or "text", field) for each in given])
+
+
+def _typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, TermType]:
+    """Return a value as a search term with its type; `strings` is the type of a string."""
+    if isinstance(value, Base64):
+        try:
+            return base64.b64decode(value.b64, validate=True), "text"
+        except ValueError as error:
+            raise invalid(field, f"b64 is not base64: {error}") from error
+    if isinstance(value, float) and not math.isfinite(value):
+        raise invalid(field, "a finite number is wanted")
+    if isinstance(value, str):
+        return value.encode(), strings
+    return msgspec.json.encode(value), "auto"

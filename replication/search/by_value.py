@@ -1,0 +1,137 @@
+"""One page of a search for a range or a prefix: in order of value, ties by offset.
+
+The index's order is merged with that of a scan of what it does not cover, so that scan has to be
+whole; if it would be too long, NotReady. A record with several values in the range counts once, at
+the first of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from ...storage.batches.record import StoredRecord
+from ...storage.indexes.tree_entries import Found, Hit, entry
+from ...storage.indexes.value_tree import BadIndex
+from ...storage.indexes.values import encode
+from ..errors import NotReady
+from ..indexes.tree_content import TreeContent
+from ..state.stream import Stream
+from .parts import Page, Reader
+from .scan import SCAN_BYTES, VISITS_MAX, Scan
+from .terms import Terms
+
+TAIL_RECORDS_MAX: Final = 20_000
+"""Records that the secondary index may lag behind."""
+TAIL_WAIT_S: Final = 2.0
+TAIL_LOOK_S: Final = 0.02
+
+
+class ValueSearch(Scan):
+    """One page of a search in order of value."""
+
+    def __init__(
+        self,
+        stream: Stream,
+        terms: Terms,
+        reader: Reader,
+        page: Page,
+        *,
+        tree: TreeContent | None,
+        hurry: Callable[[], None],
+    ) -> None:
+        super().__init__(stream, terms, reader, page)
+        self._terms = terms
+        self._tree = tree
+        self._hurry = hurry
+        self._end = stream.next_offset
+
+    async def after(self, after: Hit | None) -> Hit | None:
+        """Fill the page from behind the hit `after`; return the next `after`, None at the end."""
+        is_reverse = self._terms.is_descending
+        low, high = self._terms.span()
+        if after is not None and is_reverse:
+            high = _key(after)
+        elif after is not None:
+            low = _key(after) + b"\0"
+        await self._catch_up()
+        through, hits, stop = await self._look_up(low, high)
+        hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
+        hits.sort(key=_key, reverse=is_reverse)
+        if stop is not None:
+            end = _key(stop)
+            hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
+        offsets, page = [hit.offset for hit in hits], self.page
+        for number, hit in enumerate(hits):
+            if page.is_full or self._fetched.is_spent:
+                return after
+            record = await self._fetched.get(offsets, number, page.room)
+            if record is not None and self._first(record) == hit.value and not page.take(record):
+                return after
+            after = hit
+        return stop
+
+    def _first(self, record: StoredRecord) -> bytes | None:
+        """Return the encoded value at which the search meets the record; None if it never does."""
+        first = max if self._terms.is_descending else min
+        return first(map(encode, self._terms.accepted(record)), default=None)
+
+    async def _look_up(self, low: bytes, high: bytes) -> Found:
+        """Look the range up in the tree; without one that can be used, nothing is covered."""
+        opened = self._tree.tree if self._tree is not None else None
+        if opened is None:
+            return Found(0, [], None)
+        job = partial(
+            opened.find,
+            low,
+            high,
+            offsets=range(self.stream.log_start_offset, self._end),
+            count_max=self.page.limit + 1,
+            visits_max=VISITS_MAX,
+            is_reverse=self._terms.is_descending,
+        )
+        try:
+            found = await self._reader.run(job)
+        except BadIndex:
+            return Found(0, [], None)
+        return found if found.through else Found(0, [], None)
+
+    def _covered(self) -> int:
+        tree = self._tree
+        return tree.through if tree is not None and tree.tree is not None else 0
+
+    async def _catch_up(self) -> None:
+        """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
+        waited_s = 0.0
+        while self._end - max(self._covered(), self.stream.log_start_offset) > TAIL_RECORDS_MAX:
+            if self._tree is None or waited_s >= TAIL_WAIT_S:
+                raise NotReady(
+                    "the index covers too little yet for an answer in order of value",
+                    covered=self._covered(),
+                    high_watermark=self._end,
+                )
+            self._tree.is_hurried = True
+            self._hurry()
+            await asyncio.sleep(TAIL_LOOK_S)
+            waited_s += TAIL_LOOK_S
+
+    async def _tail(self, start: int, low: bytes, high: bytes) -> list[Hit]:
+        """Return the hits among the records that the secondary index does not cover."""
+        hits: list[Hit] = []
+        at: int | None = start
+        while at is not None:
+            records, at = await self._read_matches(at, self._end)
+            for record in records:
+                value = self._first(record)
+                assert value is not None
+                if low <= entry(value, record.offset) < high:
+                    hits.append(Hit(value, record.offset))
+            if self._left_bytes < -3 * SCAN_BYTES:
+                raise NotReady("the index covers too little yet for an answer in order of value")
+        return hits
+
+
+def _key(hit: Hit) -> bytes:
+    return entry(*hit)

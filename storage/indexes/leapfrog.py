@@ -1,0 +1,175 @@
+"""The offsets that match a query, found from index entries alone.
+
+A query is *items* joined by OR; an item is *terms* joined by AND; a term is one secondary index and
+values joined by OR. The entries of one value are in order of offset, so an item's terms take turns:
+each seeks the furthest offset that another has reached, until all stand on the same one. The number
+of seeks follows the rarest term, however common the others are (Veldhuizen, "Leapfrog Triejoin",
+ICDT 2014).
+
+A *place* is an offset, negated in a search downward: so places always ascend.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from heapq import heapreplace
+from itertools import islice
+from operator import itemgetter
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
+
+from .tree_entries import OFFSET_SIZE, entry, keys_between
+from .value_tree import BadIndex, ValueIndex
+
+if TYPE_CHECKING:
+    import lmdb
+
+
+class Run(NamedTuple):
+    """Entries that are not in the tree yet, of the records from the previous run's end on."""
+
+    end: int
+    """Offset after the last record covered."""
+    entries: Sequence[bytes]
+    """Sorted."""
+
+
+class TreeView(NamedTuple):
+    """All entries of one secondary index at one moment."""
+
+    tree: ValueIndex
+    through: int
+    """Offset below which the tree has the entries; `runs` go on from there."""
+    runs: Sequence[Run]
+    end: int
+    """Offset below which every record is covered."""
+
+
+Items: TypeAlias = Sequence[Sequence[tuple[TreeView, Sequence[bytes]]]]
+"""A query: for each term of each item, its index and its encoded values. No item is empty."""
+
+
+class Matched(NamedTuple):
+    """The result of one look-up."""
+
+    offsets: list[int]
+    """The matches, in the order asked for."""
+    rest: range
+    """The offsets that were not looked at."""
+
+
+def find_matches(
+    items: Items, offsets: range, *, count_max: int, seeks_max: int, is_reverse: bool = False
+) -> Matched:
+    """Return the first matches among `offsets`, which all indexes have to cover.
+
+    Stops after `count_max` matches, or soon after `seeks_max` seeks. Blocks, unless all of
+    `offsets` lies above the trees. Raises BadIndex.
+    """
+    with ExitStack() as stack:
+        look = _Look(stack, offsets, is_reverse)
+        if len(items) == len(items[0]) == len(items[0][0][1]) == 1:
+            view, (value,) = items[0][0]
+            places = list(islice(look.places(view, value, look.first), count_max))
+            reach = places[-1] + 1 if len(places) == count_max else look.end
+        else:
+            terms = [[_Term(look, view, values) for view, values in item] for item in items]
+            places, reach = _leapfrog(look, terms, count_max, seeks_max)
+    if is_reverse:
+        return Matched([-place for place in places], range(offsets.start, 1 - reach))
+    return Matched(places, range(reach, offsets.stop))
+
+
+class _Look:
+    """One look-up's range of places, and its cursors: one for each tree that it needs."""
+
+    def __init__(self, stack: ExitStack, offsets: range, is_reverse: bool) -> None:
+        self.first = 1 - offsets.stop if is_reverse else offsets.start
+        self.end = self.first + len(offsets)
+        self.seeks = 0
+        self._stack = stack
+        self._offsets = offsets
+        self._is_reverse = is_reverse
+        self._cursors: dict[ValueIndex, lmdb.Cursor] = {}
+
+    def places(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
+        """Yield the places of a value's entries from `first` on, until the next call."""
+        self.seeks += 1
+        start, end = self._offsets.start, self._offsets.stop
+        start, end = (start, 1 - first) if self._is_reverse else (first, end)
+        parts = (
+            self._in_tree(view, value, start, min(end, view.through)),
+            self._in_runs(view, value, max(start, view.through), end),
+        )
+        sign = -1 if self._is_reverse else 1
+        for keys in parts[::sign]:
+            for key in keys:
+                place = sign * int.from_bytes(key[-OFFSET_SIZE:])
+                if first <= place < self.end:  # else the page is rotten
+                    first = place + 1
+                    yield place
+
+    def _in_tree(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
+        if start >= end:
+            return
+        cursor = self._cursors.get(view.tree)
+        if cursor is None:
+            cursor, through = self._stack.enter_context(view.tree.reading())
+            if cursor is None or through < view.through:
+                raise BadIndex("it is closed, or covers less than it did")
+            self._cursors[view.tree] = cursor
+        yield from keys_between(cursor, entry(value, start), entry(value, end), self._is_reverse)
+
+    def _in_runs(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
+        if start >= end:
+            return
+        low, high, runs = entry(value, start), entry(value, end), view.runs
+        first = bisect_right(runs, start, key=itemgetter(0))
+        last = bisect_left(runs, end, key=itemgetter(0))
+        step = -1 if self._is_reverse else 1
+        for _, entries in runs[first : last + 1][::step]:
+            for number in range(bisect_left(entries, low), bisect_left(entries, high))[::step]:
+                yield entries[number]
+
+
+class _Term:
+    """A term's position among its entries; it only moves forward."""
+
+    def __init__(self, look: _Look, view: TreeView, values: Sequence[bytes]) -> None:
+        self._look = look
+        self._view = view
+        self._heap = [(look.first - 1, value) for value in sorted(values)]
+        """The place at which each value stands."""
+
+    def seek(self, first: int) -> int:
+        """Return the first place from `first` on that has one of the values, else the end."""
+        heap, look = self._heap, self._look
+        while heap[0][0] < first:
+            value = heap[0][1]
+            heapreplace(heap, (next(look.places(self._view, value, first), look.end), value))
+        return heap[0][0]
+
+
+def _leapfrog(
+    look: _Look, items: Sequence[Sequence[_Term]], count_max: int, seeks_max: int
+) -> tuple[list[int], int]:
+    """Return the first matching places, and the place below which there are no others."""
+    found: list[int] = []
+    heap = [(look.first, number) for number in range(len(items))]
+    """For each item, the place below which it matches nothing more."""
+    reach = look.first
+    while (reach := max(reach, heap[0][0])) < look.end:
+        # Not before the first place is decided: every call has to get further.
+        if len(found) == count_max or (look.seeks >= seeks_max and reach > look.first):
+            return found, reach
+        number, furthest = heap[0][1], reach
+        for term in items[number]:
+            furthest = term.seek(furthest)
+            if furthest == look.end:
+                break
+        if furthest == reach:
+            found.append(reach)
+            reach = furthest = reach + 1
+        heapreplace(heap, (furthest, number))
+    return found, look.end

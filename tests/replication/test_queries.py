@@ -1,0 +1,199 @@
+"""Queries find what a look at every record finds, whatever the indexes cover; and they find it
+from index entries, without reading the records that they pass over.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from cute_logger.replication.errors import OffsetTrimmed
+from cute_logger.replication.indexes import indexer, tree_content
+from cute_logger.replication.search import search
+from cute_logger.replication.search.query_pages import AskedQuery
+from cute_logger.replication.search.terms import Asked
+from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.types import AskedTerm
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import Record
+from cute_logger.storage.indexes import leapfrog
+from cute_logger.storage.indexes.values import source_of
+from support.extent import extent
+from support.indexed import Indexed
+
+LONG = "x" * 500
+TAGS = ("a", "b", "c", 'd"ä', LONG + "1", LONG + "2")
+INDEXES = {"type": "header:type", "tag": "header:tags[]", "word": "value:/words/*"}
+
+
+class Counting(Indexed):
+    """Counts the batches that are read, and the jobs on the streams thread."""
+
+    reads = 0
+    jobs = 0
+
+    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        self.reads += 1
+        return await super().batches(stream, offset, bytes_max)
+
+    def read_file(self, stream: Stream, offset: int) -> list[Batch]:
+        self.reads += 1
+        return super().read_file(stream, offset)
+
+    async def run(self, job):
+        self.jobs += 1
+        return job()
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Counting]:
+    node = Counting(str(tmp_path))
+    node.create(**{"segment.bytes": 8_000})
+    yield node
+    node.crash()
+
+
+def event(type_: str, tags: list[str], words: list[str] | None = None) -> Record:
+    value = json.dumps({"words": words or []}).encode()
+    return Record(value, None, {"type": type_, "tags": json.dumps(tags)})
+
+
+def item(**terms: list[str]) -> list[AskedTerm]:
+    return [
+        AskedTerm(index, [(value.encode(), "text") for value in values])
+        for index, values in terms.items()
+    ]
+
+
+def define_all(node: Indexed) -> None:
+    for name, on in INDEXES.items():
+        node.define(name, "btree", on)
+    node.settle()
+
+
+@pytest.mark.parametrize("seed", range(extent(12, 200)))
+def test_queries_agree_with_a_list(node: Indexed, seed: int, monkeypatch) -> None:
+    rng = Random(seed)
+    monkeypatch.setattr(search, "VISITS_MAX", rng.choice((1, 5, 1_000)))
+    monkeypatch.setattr(tree_content, "COMMIT_S", rng.choice((1, 20)))
+    monkeypatch.setattr(indexer, "PIECE_BYTES", rng.choice((1, 5_000)))
+    for name, on in INDEXES.items():
+        node.define(name, rng.choice(("btree", "btree", "btree", "bloom")), on)
+    written: list[dict[str, list[str]]] = []
+
+    def some(least: int) -> list[str]:
+        return rng.choices(TAGS, k=rng.randrange(least, 4))
+
+    for _ in range(40):
+        new = [{"type": some(1)[:1], "tag": some(0), "word": some(0)} for _ in some(1)]
+        node.append(*[event(each["type"][0], each["tag"], each["word"]) for each in new])
+        written += new
+        node.turn(rng.choice((0, 1, 3, 10, 60)))
+        if rng.random() < 0.05:
+            node.trim(rng.randrange(len(written)))
+        if rng.random() < 0.05:
+            node.crash()
+            node.open()
+        start = node.stream.log_start_offset
+        terms = [[(name, some(1)) for name in rng.choices([*INDEXES], k=k)] for k in (1, 2, 3, 0)]
+        chosen = rng.choices(terms, (5, 5, 5, 1), k=rng.randrange(1, 4))
+        items = [[item(**{name: values})[0] for name, values in each] for each in chosen]
+        after = rng.randrange(start - 1, len(written))
+        expected = [
+            offset
+            for offset, has in enumerate(written)
+            if offset > after
+            and any(all({*has[name]} & {*values} for name, values in each) for each in chosen)
+        ]
+        limit = rng.choice((1, 3, 100))
+        assert node.query(AskedQuery(items, after), limit) == expected
+        assert node.query(AskedQuery(items, after, is_descending=True), limit) == expected[::-1]
+        assert node.first_match(items, after) == next(iter(expected), None)
+
+
+def test_a_condition_reads_no_record_but_the_one_in_its_way(node: Counting, monkeypatch) -> None:
+    define_all(node)
+    for number in range(30):
+        node.append(*[event("E", ["all", f"half{n % 2}", f"own{number}.{n}"]) for n in range(20)])
+    node.settle()
+    monkeypatch.setattr(tree_content, "COMMIT_S", 10_000)
+    node.append(event("E", ["all", "new"]))
+    node.settle()
+    assert node.indexer.tree(node.stream, node.stream.indexes["tag"].id).through == 600
+    node.reads = 0
+    never = [item(tag=["half0"]) + item(tag=["half1"]), item(type=["F"], tag=["all"])]
+    assert node.first_match(never, -1) is None
+    assert node.reads == 0
+    assert node.first_match([item(type=["E"], tag=["all"]) + item(tag=["own7.3"])], -1) == 143
+    assert node.reads == 1
+    node.jobs = 0
+    assert node.first_match([item(type=["E"], tag=["new"])], 599) == 600
+    assert node.first_match([item(type=["E"], tag=["own7.3"])], 599) is None
+    assert (node.reads, node.jobs) == (2, 0), "the newest entries are in memory"
+
+
+def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:
+    define_all(node)
+    node.append(*[event("E", ["all", f"own{number}"]) for number in range(2_000)])
+    node.settle()
+    seeks, keys_between = [], leapfrog.keys_between
+    monkeypatch.setattr(leapfrog, "keys_between", lambda *a: seeks.append(a) or keys_between(*a))
+    assert node.query(AskedQuery([item(tag=["all"], type=["E"]) + item(tag=["own1500"])])) == [1500]
+    assert len(seeks) < 12
+
+
+def test_trimmed_records_are_not_ruled_out(node: Indexed) -> None:
+    define_all(node)
+    node.append(*[event("E", ["a"])] * 10)
+    node.trim(5)
+    items = [item(tag=["a"])]
+    assert node.query(AskedQuery(items)) == node.query(AskedQuery(items, 4)) == [5, 6, 7, 8, 9]
+    with pytest.raises(OffsetTrimmed):
+        node.query(AskedQuery(items, 3))
+    with pytest.raises(OffsetTrimmed):
+        node.first_match(items, 3)
+
+
+def test_a_record_trimmed_during_the_look_up_is_not_ruled_out(node: Counting, monkeypatch) -> None:
+    define_all(node)
+    node.append(event("E", ["a"]), event("E", ["b"]))
+    node.settle()
+
+    async def run(job):
+        node.trim(1)
+        return job()
+
+    monkeypatch.setattr(node, "run", run)
+    with pytest.raises(OffsetTrimmed):
+        node.first_match([item(tag=["a"])], -1)
+
+
+@pytest.mark.parametrize("turns", [0, 200])
+def test_a_range_finds_a_record_once_whatever_its_elements(node: Indexed, turns: int) -> None:
+    node.append(event("E", ["c", "a"]), event("E", ["b", "z"]), event("E", ["d", "b", "c"]))
+    node.define("tag", "btree", "header:tags[]")
+    node.turn(turns)
+    assert node.find("tag", Asked(ge=b"a", lt=b"e"), limit=1) == [0, 1, 2]
+    assert node.find("tag", Asked(ge=b"a", lt=b"e", is_descending=True), limit=1) == [2, 0, 1]
+
+
+@pytest.mark.parametrize("kind", ["btree", "bloom"])
+def test_files_of_a_build_without_arrays_are_not_trusted(
+    node: Indexed, kind: str, monkeypatch
+) -> None:
+    with monkeypatch.context() as older:
+        for module in ("tree_content", "filter_content"):
+            name = f"cute_logger.replication.indexes.{module}.find_source"
+            older.setattr(name, lambda on: source_of("header:none"))
+        node.define("tag", kind, "header:tags[]")
+        for _ in range(3):
+            node.append(event("E", ["a"], [LONG * 20]))
+        node.settle()
+        node.crash()
+    node.open()
+    node.settle()
+    assert node.find("tag", Asked(eq=b"a")) == [0, 1, 2]
