@@ -5,18 +5,22 @@ from __future__ import annotations
 import os
 from typing import TypeVar
 
+from eventsourcing.dcb.persistence import DCBInfrastructureFactory
 from eventsourcing.persistence import InfrastructureFactory, InfrastructureFactoryError
 from eventsourcing.utils import Environment, EnvType, resolve_topic, strtobool
 
 from ..sync_client import Client
 from .aggregates import CuteAggregateRecorder
 from .applications import CuteApplicationRecorder, CuteProcessRecorder
+from .dcb import CuteDCBRecorder
 from .tracking import CuteTrackingRecorder
 
 R = TypeVar("R")
 
 
-class Factory(InfrastructureFactory[CuteTrackingRecorder]):
+class Factory(
+    InfrastructureFactory[CuteTrackingRecorder], DCBInfrastructureFactory[CuteTrackingRecorder]
+):
     """The recorders of one application. They share a client, which `close` closes."""
 
     def __init__(self, env: Environment | EnvType | None) -> None:
@@ -50,6 +54,9 @@ class Factory(InfrastructureFactory[CuteTrackingRecorder]):
         kind = self._class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
         streams = self._stream("events"), self._stream("tracking")
         return kind(self.client, *streams, create=self._creates)
+
+    def dcb_recorder(self) -> CuteDCBRecorder:
+        return CuteDCBRecorder(self.client, self._stream("dcb"), create=self._creates)
 
     def close(self) -> None:
         self.client.close()

@@ -10,10 +10,11 @@ import os
 import threading
 from collections.abc import Callable, Iterator
 from functools import partialmethod
-from typing import Any
+from typing import Any, ClassVar
 from uuid import uuid4
 
 import pytest
+from eventsourcing.dcb import tests as dcb
 from eventsourcing.persistence import Tracking
 from eventsourcing.projection import BaseProjectionRunner
 from eventsourcing.tests import application, persistence, projection
@@ -182,6 +183,20 @@ class TestProjection(OnCluster, projection.AggregateEventCountersProjectionTestC
 
 class TestEventSourcedProjection(OnCluster, projection.EventSourcedProjectionTestCase):
     pass
+
+
+class TestDCB(OnCluster, dcb.DCBRecorderTestCase):
+    def test_append_read(self) -> None:
+        self._test_append_read(self.recorders.dcb_recorder())
+
+    @pytest.mark.beyond_sample  # it wants an event within a second
+    def test_append_subscribe(self) -> None:
+        self._test_append_subscribe(self.recorders.dcb_recorder())
+
+
+class TestDCBProjection(OnCluster, projection.TaggedDecisionCountersProjectionTestCase):
+    view_class = Counters
+    env: ClassVar = {"MAPPER_TOPIC": "eventsourcing.dcb.msgpack:MessagePackMapper"}
 
 
 for _suite in [each for name, each in globals().items() if name.startswith("Test")]:
