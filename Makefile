@@ -7,7 +7,7 @@ STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
 LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour kafka-clients demo failovers applications
 
-.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed peers-installed growth profile hours chaos mutations fuzz clean
+.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
@@ -47,7 +47,7 @@ $(LOADS): $(STAMP)  ## one load each, see tests/trials/README.md; BENCH="--quick
 bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
 	$(TRIAL).bench $(BENCH)
 
-bench-peers bench-small kafka-speed: BIN := build/bench-venv/bin
+bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
 
 bench-peers: peers-installed  ## the same loads on NATS, etcd, RabbitMQ, ZooKeeper; 55 minutes, BENCH="--quick" 8
 	$(TRIAL).peers.peers $(BENCH)
@@ -56,6 +56,9 @@ bench-small: peers-installed  ## single small appends, taking turns with NATS; 9
 	$(TRIAL) small $(BENCH)
 
 kafka-speed: peers-installed  ## batches by librdkafka, taking turns with our client and NATS; BENCH=PATH of rdkafka_performance
+	$(TRIAL) $@ $(BENCH)
+
+event-stores: peers-installed  ## conditional appends and loads, taking turns with UmaDB and PostgreSQL; 6 minutes
 	$(TRIAL) $@ $(BENCH)
 
 # The others' clients are installed beside the product in an environment of their own.

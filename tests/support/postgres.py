@@ -24,7 +24,7 @@ def programs() -> Path | None:
 
 
 @contextmanager
-def postgres(binaries: Path) -> Iterator[dict[str, str]]:
+def postgres(binaries: Path, *, fsyncs: bool = False) -> Iterator[dict[str, str]]:
     """Run a server, and yield the variables that lead clients to it."""
     user = OWNER if os.geteuid() == 0 else None
     with tempfile.TemporaryDirectory(prefix="pg-") as folder:
@@ -32,7 +32,8 @@ def postgres(binaries: Path) -> Iterator[dict[str, str]]:
             shutil.chown(folder, user)
         make = [binaries / "initdb", "--no-sync", "--auth=trust", f"--username={OWNER}", folder]
         subprocess.run(make, user=user, cwd=folder, check=True, stdout=subprocess.DEVNULL)
-        command = [binaries / "postgres", "-F", "-D", folder, "-k", folder, "-h", ""]
+        command = [binaries / "postgres", "-D", folder, "-k", folder, "-h", ""]
+        command += [] if fsyncs else ["-F"]
         with (
             open(f"{folder}/log", "wb") as log,
             subprocess.Popen(command, user=user, cwd=folder, stderr=log) as server,
