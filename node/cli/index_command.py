@@ -38,7 +38,10 @@ def index() -> None:
 async def create(
     stream: str, name: str, on: str, kind: str, replace: bool, server: str | None, as_json: bool
 ) -> None:
-    """Give STREAM the index NAME."""
+    """Give STREAM the index NAME.
+
+    'header:tags[]' and 'value:/tags/*' index every element of a JSON array.
+    """
     async with reaching(IndexCalls, server) as client:
         made = await client.create_index(stream, name, on, kind=kind, replace=replace)
     _show([made], as_json=as_json)

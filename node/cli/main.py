@@ -40,7 +40,7 @@ COMMANDS = {
     ),
     "drill": Command("...testing.drill.command:drill", "Do clients survive when nodes fail?"),
     "export": Command(".copies.lines_command:export", "Print a stream as lines of JSON."),
-    "get": Command(".search_command:get", "Print the newest record of a key."),
+    "get": Command(".search.command:get", "Print the newest record of a key."),
     "group": Command(".group_command:group", "Consumer groups: offsets, lag, leases."),
     "import": Command(".copies.lines_command:import_", "Append what `cute export` printed."),
     "index": Command(".index_command:index", "Secondary indexes: create, list, remove."),
@@ -51,7 +51,7 @@ COMMANDS = {
     "recover": Command(
         ".recover_command:recover", "After a majority is lost for ever: compare, begin anew."
     ),
-    "search": Command(".search_command:search", "Print the records that an index finds."),
+    "search": Command(".search.command:search", "Print the records that an index finds."),
     "sim": Command("...testing.sim.command:sim", "Simulate clusters under faults, seed by seed."),
     "stream": Command(
         ".streams_command:stream", "Create, list, show, alter, trim and remove streams."

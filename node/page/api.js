@@ -61,6 +61,12 @@ export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
   return response.json();
 }
 
+/** A read whose question is a body. */
+export async function post(path, body, { signal }) {
+  const options = { method: "POST", body: JSON.stringify(body), signal, timeoutMs: TIMEOUT_MS };
+  return (await fromAny(path, options)).json();
+}
+
 /** Write: sent once, for who does not hear back cannot know what became of it. */
 export async function send(method, path, body) {
   const [base] = inOrder();

@@ -3,6 +3,7 @@
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
+import { searchByQuery } from "./views/query.js";
 
 const PAGE = 50;
 const PAGE_BYTES = 256 << 10;
@@ -12,7 +13,7 @@ const READABLE = 100; // Records a second; of more, only the newest are shown.
 
 const pathOf = (stream) => `v1/streams/${encodeURIComponent(stream.name)}`;
 
-/** `asked`: `{by, q, index, type}`, as in the address. Returns `{records, isBusy, problem, more}`. */
+/** `asked`: `{by, q, index, type, from, to}`, as in the address. Returns `{records, isBusy, problem, more}`. */
 export function usePages(stream, asked) {
   const [state, setState] = useState({ records: [], isBusy: true });
   const under = useRef();
@@ -30,7 +31,7 @@ export function usePages(stream, asked) {
   useEffect(() => {
     load([], null);
     return () => under.current.abort();
-  }, [stream.id, asked.by, asked.q, asked.index, asked.type]);
+  }, [stream.id, asked.by, asked.q, asked.index, asked.type, asked.from, asked.to]);
   const { next, records } = state;
   return { ...state, more: next == null ? null : () => load(records, next) };
 }
@@ -39,7 +40,7 @@ export function usePages(stream, asked) {
 async function look(stream, asked, next, signal) {
   let page = { records: [], next };
   for (let pages = 0; pages < PAGES; pages += 1) {
-    page = await (asked.by === "index" ? search : read)(stream, asked, page.next, signal);
+    page = await ({ index: search, query: byQuery }[asked.by] ?? read)(stream, asked, page.next, signal);
     if (page.records.length || page.next === null) break;
   }
   return page;
@@ -67,6 +68,9 @@ async function search(stream, { q, index, type }, cursor, signal) {
   const page = await get(`${pathOf(stream)}/search?${query}`, { signal });
   return { records: page.records, next: page.cursor };
 }
+
+const byQuery = (stream, asked, cursor, signal) =>
+  searchByQuery(pathOf(stream), asked, cursor, PAGE, signal);
 
 /** The newest records, and new ones as they come. Returns `{records, skipped, problem}`. */
 export function useTail(stream) {

@@ -1,14 +1,16 @@
-"""The first check of conditions on keys and values; `engine/guards.py` says why it is exact."""
+"""The leader's first check of an append's conditions; `engine/guards.py` says why it is exact."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from ..engine.guards import AppendCondition, Guard, Watch, condition_failed
-from ..errors import NotReady, unknown_stream
+from ..engine.engine import Engine
+from ..engine.guards import AppendCondition, Guard, Verdict, Watch, condition_failed
+from ..errors import ConditionFailed, NotReady, Refused, unknown_stream
 from ..search.searches import Searches
-from ..state.commands import AppendBatch, Transact
+from ..state.commands import AppendBatch, Command, Transact
 from ..state.machine import StateMachine
+from ..state.transactions import Trial
 
 
 async def guard_of(
@@ -39,6 +41,57 @@ async def guard_of(
         if found is not None:
             raise condition_failed(found, part_index)
     return Guard(command, watches, machine, knows_all=knows_all)
+
+
+class PassedOffset:
+    """The refusal of a command whose `if_offset` its stream has passed, without an entry.
+
+    A leader that was deposed and does not know it would refuse by an old state, so a majority has
+    to confirm it first, as for a linearizable read.
+    """
+
+    def __init__(self, engine: Engine, command: Command, otherwise: Verdict) -> None:
+        """`otherwise` is the verdict if the command has to be judged in the ordinary way."""
+        self._engine = engine
+        self._command = command
+        self._otherwise = otherwise
+        self._is_confirmed: bool | None = None
+        engine.read_barrier(self._answered)
+
+    def _answered(self, index: int | None) -> None:
+        self._is_confirmed = index is not None
+        self._engine.pump()
+
+    def judge(self) -> Refused | Verdict:
+        """Return the fate of the command, which repeats nothing."""
+        if self._is_confirmed is None:
+            return Verdict.WAIT
+        refusal = passed_offset(self._engine.machine, self._command)
+        return refusal if refusal is not None and self._is_confirmed else self._otherwise
+
+
+def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
+    """Return the refusal that apply would give, if it is for an offset that has been passed."""
+    refusal: Refused | None = None
+    if isinstance(command, AppendBatch) and _is_passed(machine, command):
+        stream = machine.streams[command.stream]
+        refusal = stream.refusal_of(command, stream.next_offset)
+    elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
+        trial = Trial(machine.streams, machine.producers, machine.groups)
+        refusal = trial.refusal_of(command, machine.applied_term)
+        # An earlier part may rely on a command that is still under way.
+        at = refusal.facts.get("part_index") if refusal is not None else None
+        if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):
+            return None
+    is_ruled_out = isinstance(refusal, ConditionFailed) and machine.repeat_of(command) is None
+    return refusal if is_ruled_out else None
+
+
+def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
+    if append.if_offset is None:
+        return False
+    stream = machine.streams.get(append.stream)
+    return stream is not None and append.if_offset < stream.next_offset
 
 
 def check_query_level(machine: StateMachine) -> None:

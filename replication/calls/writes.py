@@ -42,7 +42,7 @@ from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..types import Append, Receipt, StreamConfig, StreamInfo
 from .batch_reads import resolve
-from .conditions import guard_of
+from .conditions import PassedOffset, guard_of, passed_offset
 from .reads import Reads
 from .sizes import too_large
 
@@ -271,8 +271,8 @@ class Writes:
     ) -> Pending:
         """Admit a command or raise its refusal; `settle` gets the outcome later, once.
 
-        A refusal for the disks' or the stream's size may reach `settle` too: only later is it
-        certain that the command is no repeat.
+        A refusal for the disks' or the stream's size, or for a passed `if_offset`, may reach
+        `settle` too: only later is it certain that the command is no repeat.
         """
         engine = self._engine
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
@@ -289,9 +289,11 @@ class Writes:
             excess = self._excess_of(command) if adds_records else None
             if isinstance(excess, DiskFull) and not may_be_repeat(command):
                 raise excess
+            otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
             if excess is not None:
-                otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
                 guard = self._unless_repeat(command, lambda: self._excess_of(command) or otherwise)
+            elif passed_offset(engine.machine, command) is not None:
+                guard = self._unless_repeat(command, PassedOffset(engine, command, otherwise).judge)
         pending = Pending(command, body_bytes, settle, guard)
         engine.submit(pending)
         return pending

@@ -52,10 +52,43 @@ async def test_a_text_is_literal(url: str) -> None:
             assert json.loads((await cute_here(*search, *terms)).stdout) == {"n": '"ann"'}
 
 
+async def test_records_are_found_by_query_and_time(url: str) -> None:
+    server = ("--server", url)
+    lines = [
+        {"value": '{"code": 500}', "headers": {"tags": '["mail", "a,b"]'}, "timestamp": 10**12},
+        {"value": '{"code": "500"}', "headers": {"tags": '["mail"]'}},
+        {"value": '{"code": 503}', "headers": {"tags": '["mail", "x=1"]'}},
+        {"value": '{"code": 500}', "headers": {"tags": '["shop"]'}},
+    ]
+    await cute_here("stream", "create", "s", *server)
+    await cute_here("import", "s", *server, stdin="\n".join(map(json.dumps, lines)).encode())
+    await cute_here("index", "create", "s", "code", "value:/code", *server)
+    await cute_here("index", "create", "s", "tag", "header:tags[]", *server)
+    for words, offsets in {
+        "code=500,503 tag=mail": [0, 2],
+        "code=500,503 and tag=mail --from -10m": [2],
+        'code="500" OR tag=shop or tag=x=1 --desc --max 2': [3, 2],
+        'tag="a,b",shop': [0, 3],
+        "tag=a,b or code=500 --text": [0, 1],
+        "code --eq 500 --to -1h": [0],
+        "tag=mail --after 0": [1, 2],
+    }.items():
+        found = await cute_here("search", "s", *words.split(), "--json", *server)
+        assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == offsets, words
+    found = await cute_here("search", "s", "code=7,x", "tag=7", *server)
+    assert found.stderr == 'no record has 7 or "x" in value:/code, and "7" in header:tags[]\n'
+    assert (await cute_here("search", "s", "nope=1", *server)).code == 1
+
+
 async def test_what_is_missing_or_wrong_is_wrong_usage() -> None:
     for arguments in (
         ("search", "s", "n"),
         ("search", "s"),
+        ("search", "s", "n=1", "or"),
+        ("search", "s", "n=1", "m"),
+        ("search", "s", "n=1", "--eq", "2"),
+        ("search", "s", "n=1", "--from", "10"),
+        ("search", "s", "n", "--ge", "1", "--from", "-1h"),
         ("get", "s"),
         ("get", "s", "k", "--as-of", "-1"),
         ("index", "create", "s", "n"),

@@ -8,6 +8,9 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.state import machine
+from cute_logger.replication.state.commands import AppendBatch, Transact
+
 RECORDS = "/v1/streams/orders/records"
 INDEX = "/v1/streams/orders/indexes/user"
 
@@ -173,3 +176,38 @@ async def test_an_index_that_is_not_there(node) -> None:
     await node.create("orders")
     sent = body("a", no_match={"index": "nope", "eq": "a", "after": -1})
     await node.refused("POST", RECORDS, "unknown_index", json=sent)
+
+
+async def test_what_is_ruled_out_already_costs_no_entry(node, monkeypatch) -> None:
+    await node.create("orders")
+    await node.call("PUT", INDEX, status=201, json={"kind": "btree", "on": "key"})
+    first, once = body("a", offset=0), {"Idempotency-Key": "once"}
+    assert await append(node, first, **once) == 0
+    applied, decode = [], machine.decode_commands
+    monkeypatch.setattr(machine, "decode_commands", lambda e: applied.extend(d := decode(e)) or d)
+    query = {"any": [[{"index": "user", "eq": "a"}]], "after": -1}
+    for sent, actual in (first, 1), (unchanged("a", -1), 0), (body("b", no_match=query), 0):
+        problem = await node.refused("POST", RECORDS, "condition_failed", json=sent)
+        assert problem["actual"] == actual
+        parts = [{"stream": "orders", "records": [{"value": "v"}]}, sent | {"stream": "orders"}]
+        problem = await node.refused("POST", "/v1/tx", "condition_failed", json={"appends": parts})
+        assert problem["part_index"] == 1
+    assert not [each for each in applied if isinstance(each, AppendBatch | Transact)]
+    assert await append(node, first, **once) == 0, "a repeat is looked for first"
+    other = body("b", offset=0)
+    await node.refused("POST", RECORDS, "idempotency_conflict", json=other, headers=once)
+    assert [each for each in applied if isinstance(each, AppendBatch)]
+
+
+async def test_a_leader_that_nobody_confirms_refuses_no_offset(cluster) -> None:
+    """The others may have elected a leader, and made the stream anew."""
+    leader, *others = cluster
+    await leader.create("orders")
+    await leader.append("orders", "a")
+    for other in others:
+        await other.replica.stop()
+        other.context.replica = None
+    async with leader.http.post(
+        leader.url(f"{RECORDS}?timeout_ms=200"), json=body("a", offset=0)
+    ) as answer:
+        assert answer.status in (429, 503)

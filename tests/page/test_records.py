@@ -66,6 +66,36 @@ async def test_records_are_found_in_every_way(shared_cluster: ProcessCluster, vi
     await tab.get_by_text("!\"#$%&'()*+,-./").wait_for()
 
 
+async def test_records_are_found_by_query(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("logs")
+        await log.create_index("logs", "service", "header:service")
+        await log.create_index("logs", "code", "value:/code")
+        for number in range(8):
+            value, service = f'{{"code": {500 + number % 2}}}', ("a, b", "c")[number // 2 % 2]
+            timestamp = "-1h" if number < 4 else None
+            await log.produce("logs", value, headers={"service": service}, timestamp=timestamp)
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/logs")
+    await tab.get_by_label("Which records").select_option("query")
+
+    async def find(query: str, start: str = "") -> None:
+        await tab.get_by_label("By query", exact=True).fill(query)
+        await tab.get_by_label("From", exact=True).fill(start)
+        await tab.get_by_role("button", name="Find").click()
+
+    for query, start, found in (
+        ('code=501 service="a, b",d', "", "5 1"),
+        ('code=501 service="a, b",d', "-10m", "5"),
+        ("code=501 service=c or code=500", "2020-01-01 00:00", "7 6 4 3 2 0"),
+    ):
+        await find(query, start)
+        shown = "[...document.querySelectorAll('.offset')].map((each) => each.innerText).join(' ')"
+        await tab.wait_for_function(f"(found) => {shown} === found", arg=found)
+    await find("level=error")
+    await tab.get_by_text("There is no index level. This stream has code, service.").wait_for()
+
+
 async def test_a_stream_is_followed_as_it_grows(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:

@@ -26,7 +26,7 @@ export function CreateIndex({ stream, onClose }) {
     <${Field} label="Name">
       <input required value=${name} onInput=${(event) => setName(event.target.value)} />
     <//>
-    <${Field} label="On" hint="key, header:NAME, or value:/a/place/in/its/JSON">
+    <${Field} label="On" hint="key, header:NAME, or value:/a/place/in/its/JSON. Of arrays: header:NAME[], value:/tags/*">
       <input required value=${on} onInput=${(event) => setOn(event.target.value)} />
     <//>
     <${Field} label="Kind">

@@ -1,10 +1,11 @@
-// The records of a stream: found by offset, time, key or index, or followed as they come.
+// The records of a stream: found by offset, time, key, index or query, or followed as they come.
 
 import { count } from "../format.js";
 import { Empty, Failure } from "../parts.js";
 import { usePages, useTail } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
+import { QueryFields } from "./query.js";
 import { Row } from "./record.js";
 
 const WAYS = {
@@ -13,6 +14,7 @@ const WAYS = {
   time: "From time",
   key: "By key",
   index: "By index",
+  query: "By query",
 };
 
 export function Records({ stream, offset, query }) {
@@ -29,6 +31,7 @@ function Finder({ stream, asked }) {
   const [by, setBy] = useState(asked.by);
   const [wanted, setWanted] = useState(asked.q ?? "");
   const [index, setIndex] = useState(asked.index ?? "");
+  const [times, setTimes] = useState({ from: asked.from, to: asked.to });
   const path = ["streams", stream.name];
   const choose = (event) => {
     setBy(event.target.value);
@@ -37,7 +40,7 @@ function Finder({ stream, asked }) {
   };
   const submit = (event) => {
     event.preventDefault();
-    go(path, { by, q: wanted, index: by === "index" ? index : null });
+    go(path, { by, q: wanted, index: by === "index" ? index : null, ...(by === "query" && times) });
   };
   const isFollowing = by === "newest" && asked.follow === "1";
   return html`<form class="finder" onSubmit=${submit}>
@@ -60,6 +63,11 @@ function Finder({ stream, asked }) {
           href=${link(path, { follow: isFollowing ? null : "1" })}
           >${isFollowing ? "Stop following" : "Follow live"}</a
         >`
+      : by === "query"
+      ? html`<${QueryFields}
+          asked=${{ q: wanted, ...times }}
+          onInput=${({ q, ...time }) => (q === undefined ? setTimes({ ...times, ...time }) : setWanted(q))}
+        />`
       : html`<input
             required
             aria-label=${WAYS[by]}

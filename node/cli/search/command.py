@@ -1,19 +1,25 @@
-"""`cute search` and `cute get`: records by value, and the newest one of a key."""
+"""`cute search` and `cute get`: records by value or by query, and the newest one of a key."""
 
 from __future__ import annotations
 
 import json
 import sys
+from collections.abc import Callable
 from contextlib import aclosing
+from functools import partial
+from typing import Any
 
 import click
 
-from ...client.calls.indexes import IndexCalls
-from ...client.calls.terms import TypedTerm, is_mistakable
-from .connect import connected, on_loop, reaching, server_option, stream_argument
-from .read_command import (
+from ....client.answers.conditions import TermValue
+from ....client.calls.indexes import IndexCalls
+from ....client.calls.terms import TypedTerm, is_mistakable
+from ..connect import connected, on_loop, reaching, server_option, stream_argument
+from ..positions import Position, PositionType
+from ..read_command import (
     FORMATS,
     Format,
+    Render,
     consistency_option,
     format_option,
     json_option,
@@ -21,15 +27,37 @@ from .read_command import (
     partitions_of,
     print_all,
 )
+from .words import Words, described, items_of, values_of
 
 
-@click.command(epilog="Example: cute search orders by-user --eq alice --desc --max 10")
+@click.command(
+    epilog="Examples: cute search orders by-user --eq alice --desc --max 10        "
+    "cute search logs level=error,fatal service=mail --from -10m"
+)
 @stream_argument
-@click.argument("index")
+@click.argument("index", metavar="INDEX|INDEX=VALUE")
+@click.argument("terms", nargs=-1, metavar="[[or] INDEX=VALUE]...")
 @click.option("--eq", help="Records with this value, by offset.")
 @click.option("--ge", help="Records with this value or a larger one, by value.")
 @click.option("--lt", help="Records with a smaller value, by value.")
 @click.option("--prefix", help="Records with a text that begins like this, by value.")
+@click.option(
+    "start",
+    "--from",
+    "--since",
+    type=PositionType(),
+    metavar="TIME",
+    help="Not older than a time: -10m, 09:00.",
+)
+@click.option(
+    "stop",
+    "--to",
+    "--until",
+    type=PositionType(),
+    metavar="TIME",
+    help="Only records older than a time.",
+)
+@click.option("--after", metavar="OFFSET", type=click.IntRange(min=-1), help="Only after it.")
 @click.option("is_text", "--text", is_flag=True, help="Terms are literal, also 4711 and quotes.")
 @click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
@@ -41,10 +69,14 @@ from .read_command import (
 async def search(
     stream: str,
     index: str,
+    terms: tuple[str, ...],
     eq: str | None,
     ge: str | None,
     lt: str | None,
     prefix: str | None,
+    start: Position | None,
+    stop: Position | None,
+    after: int | None,
     is_text: bool,
     is_descending: bool,
     count_max: int | None,
@@ -53,14 +85,33 @@ async def search(
     as_json: bool,
     server: str | None,
 ) -> None:
-    """Print the records of STREAM that INDEX finds.
+    """Print the records of STREAM that INDEX finds, or that match a query.
+
+    A query is terms INDEX=VALUE, which a record has to meet all; `or` begins another such group.
+    INDEX=A,B takes either value, INDEX='"A,B"' the text with its comma.
 
     On a value: index a term is a number, true, false or null if it says so in JSON; '"5"' is the
-    text 5, as 5 is with --text. With --text, quotes are part of the text.
+    text 5, as 5 is with --text. With --text, quotes and commas are part of the text.
     """
-    if eq is ge is lt is prefix is None:
-        raise click.UsageError("--eq is wanted, or --ge, --lt or --prefix")
     render = FORMATS["json" if as_json else form]
+    bounds = {"after": after, "from_time": _ms("--from", start), "to_time": _ms("--to", stop)}
+    options: dict[str, Any] = {
+        "order": "desc" if is_descending else "asc",
+        "limit": min(1000, count_max or 1000),
+        "consistency": consistency,
+    }
+    if terms or "=" in index or any(bound is not None for bound in bounds.values()):
+        if not ge is lt is prefix is None:
+            raise click.UsageError("--ge, --lt and --prefix go with one INDEX, and no other bound")
+        if eq is not None and (terms or "=" in index):
+            raise click.UsageError("--eq goes with one INDEX; in a query write INDEX=VALUE")
+        words = items_of([index, *terms]) if eq is None else [[(index, eq)]]
+        read = partial(values_of, is_text=is_text, is_list=eq is None)
+        async with reaching(IndexCalls, server) as client:
+            await _by_query(client, stream, words, read, render, count_max, options | bounds)
+        return
+    if eq is ge is lt is prefix is None:
+        raise click.UsageError("--eq is wanted, or --ge, --lt, --prefix, or INDEX=VALUE")
     async with reaching(IndexCalls, server) as client:
         is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
         term = _quoted if is_quoted else TypedTerm
@@ -71,9 +122,7 @@ async def search(
             ge=None if ge is None else term(ge),
             lt=None if lt is None else term(lt),
             prefix=prefix,
-            order="desc" if is_descending else "asc",
-            limit=min(1000, count_max or 1000),
-            consistency=consistency,
+            **options,
         )
         async with aclosing(pages):
             found = ((None, page.records) async for page in pages)
@@ -86,6 +135,36 @@ async def search(
                 terms = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these have" if count else "no record has"
                 print(f"{have} {terms} in {on}", file=sys.stderr)
+
+
+def _ms(option: str, position: Position | None) -> int | None:
+    if position is not None and position.timestamp is None:
+        raise click.UsageError(f"{option} takes a time, such as -10m; --after takes an offset")
+    return None if position is None else position.timestamp
+
+
+async def _by_query(
+    client: IndexCalls,
+    stream: str,
+    words: Words,
+    read: Callable[..., list[TermValue]],
+    render: Render,
+    count_max: int | None,
+    options: dict[str, Any],
+) -> None:
+    """Print the records that match; if there are none, say how `read` understood the values."""
+    names = dict.fromkeys(name for item in words for name, _ in item)
+    sources = {name: (await client.index(stream, name)).on for name in names}
+    items = [
+        [(name, read(typed, is_json=sources[name].startswith("value:"))) for name, typed in item]
+        for item in words
+    ]
+    async with aclosing(client.query_pages(stream, items, **options)) as pages:
+        count = await print_all(render, ((None, page.records) async for page in pages), count_max)
+    if count_max != 0 and not count:
+        is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
+        where = " in that range" if is_bounded else ""
+        print(f"no record{where} has {described(items, sources)}", file=sys.stderr)
 
 
 def _quoted(text: str) -> TypedTerm:

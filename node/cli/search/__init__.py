@@ -1,0 +1,1 @@
+"""The commands `cute search` and `cute get`."""

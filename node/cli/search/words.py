@@ -1,0 +1,78 @@
+"""The words of a query on the command line: `level=error,fatal service=mail or tag=urgent`."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+import click
+import msgspec
+
+from ....client.answers.conditions import TermValue
+
+Words = list[list[tuple[str, str]]]
+"""A query's items, each with the names of its indexes and their values as they were typed."""
+
+_VALUE = re.compile(r'("(?:[^"\\]|\\.)*"|[^,]*)(?:,|\Z)', re.DOTALL)
+_scalars: msgspec.json.Decoder[TermValue] = msgspec.json.Decoder(str | int | float | bool | None)
+
+
+def items_of(words: Sequence[str]) -> Words:
+    """Split the words into items at each `or`. Raises UsageError."""
+    items: Words = [[]]
+    for word in words:
+        index, is_term, values = word.partition("=")
+        if is_term:
+            items[-1].append((index, values))
+        elif word.lower() == "or":
+            items.append([])
+        elif word.lower() != "and":
+            raise click.UsageError(f"{word!r} is neither INDEX=VALUE nor the word `or`")
+    if not all(items):
+        raise click.UsageError("`or` stands between terms such as INDEX=VALUE")
+    return items
+
+
+def values_of(typed: str, *, is_json: bool, is_text: bool, is_list: bool) -> list[TermValue]:
+    """Return the values in `a,b,"c,d"`: one unless `is_list`; with `is_text` one, as it stands."""
+    if is_text:
+        return [_text(typed)]
+    if not is_list:
+        return [_value(typed, is_json=is_json)]
+    values: list[TermValue] = []
+    for found in _VALUE.finditer(typed):
+        values.append(_value(found[1], is_json=is_json or found[1].startswith('"')))
+        if found.end(1) == len(typed):
+            break
+    return values
+
+
+def _value(typed: str, *, is_json: bool) -> TermValue:
+    """Return the scalar that `typed` spells in JSON, if it does and `is_json`; else the text."""
+    if is_json:
+        with suppress(msgspec.DecodeError, UnicodeError):
+            return _scalars.decode(typed)
+    return _text(typed)
+
+
+def _text(typed: str) -> str | bytes:
+    try:
+        typed.encode()
+    except UnicodeEncodeError:
+        return os.fsencode(typed)
+    return typed
+
+
+def described(
+    items: Sequence[Sequence[tuple[str, Sequence[TermValue]]]], sources: Mapping[str, str]
+) -> str:
+    """Return a query in words, with each value as it was understood."""
+
+    def term(index: str, values: Sequence[TermValue]) -> str:
+        shown = (json.dumps(each, ensure_ascii=False, default=repr) for each in values)
+        return f"{' or '.join(shown)} in {sources[index]}"
+
+    return "; or ".join(", and ".join(term(*each) for each in item) for item in items)
