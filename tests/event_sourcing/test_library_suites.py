@@ -90,6 +90,7 @@ class TestApplications(OnCluster, persistence.ApplicationRecorderTestCase):
         return self.recorders.application_recorder()
 
 
+@pytest.mark.beyond_sample
 class TestApplicationsWithTextIds(TestApplications):
     def new_originator_id(self) -> str:
         return f"test/{uuid4()}"

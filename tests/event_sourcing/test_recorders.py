@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 import threading
 from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +13,7 @@ from pathlib import Path
 from uuid import UUID, uuid4
 
 import pytest
-from eventsourcing.application import Application
+from eventsourcing.application import Application, ProcessingEvent
 from eventsourcing.domain import Aggregate
 from eventsourcing.persistence import (
     DataError,
@@ -23,6 +25,7 @@ from eventsourcing.persistence import (
     Tracking,
 )
 from eventsourcing.sqlite import SQLiteTrackingRecorder
+from eventsourcing.system import ProcessApplication, SingleThreadedRunner, System
 from eventsourcing.utils import Environment
 
 from cute_logger import Client, ClusterUnreachable
@@ -145,6 +148,21 @@ def test_followers_share_a_position_which_a_tombstone_resets(factory: Factory) -
     assert other.max_tracking_id("Shop") == 1
 
 
+class Copier(ProcessApplication[UUID]):
+    def policy(self, domain_event: object, processing_event: ProcessingEvent[UUID]) -> None:
+        processing_event.collect_events(Aggregate())
+
+
+def test_a_system_goes_on_where_it_stopped(cluster: CuteCluster) -> None:
+    for count in (1, 2):
+        runner = SingleThreadedRunner(System([[Application, Copier]]))
+        runner.start()
+        runner.get(Application).save(Aggregate())
+        assert runner.get(Copier).recorder.max_notification_id() == count
+        assert runner.get(Copier).recorder.max_tracking_id("Application") == count
+        runner.stop()
+
+
 def test_a_waiting_subscription_ends_with_its_application(factory: Factory) -> None:
     recorder = factory.application_recorder()
     recorder.insert_events(events("ann", [1]))
@@ -154,6 +172,19 @@ def test_a_waiting_subscription_ends_with_its_application(factory: Factory) -> N
         rest = pool.submit(list, subscription)
         factory.close()
         assert rest.result() == []
+
+
+def test_a_script_ends_although_its_application_is_open(cluster: CuteCluster) -> None:
+    """The library closes an application when it is collected, here while Python shuts down."""
+    script = (
+        "from eventsourcing.application import Application\n"
+        "from eventsourcing.domain import Aggregate\n"
+        "from eventsourcing.projection import ApplicationSubscription\n"
+        "app = Application(); app.save(Aggregate())\n"
+        "subscription = ApplicationSubscription(app); next(subscription)"
+    )
+    ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, timeout=20)
+    assert (ended.returncode, ended.stderr) == (0, b"")
 
 
 def test_a_stream_that_loses_events_is_refused(factory: Factory) -> None:
@@ -209,8 +240,6 @@ async def test_tokens_keep_their_rights_over_tls(tmp_path: Path) -> None:
             assert reading.repository.get(aggregate.id) == aggregate
             with pytest.raises(ProgrammingError, match="forbidden"):
                 reading.save(Aggregate())
-            writing.close()
-            reading.close()
 
 
 def test_competing_writers_lose_and_double_nothing_when_the_leader_dies(
