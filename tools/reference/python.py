@@ -26,6 +26,8 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "Answers": (
         client.Receipt,
         client.Page,
+        client.LogPage,
+        client.LogGap,
         client.SearchPage,
         client.QueryResult,
         client.StreamInfo,
