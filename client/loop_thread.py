@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from contextlib import closing, suppress
@@ -136,7 +137,9 @@ class LoopThread:
             if not self._is_closed and self._thread is not None:
                 asyncio.run_coroutine_threadsafe(self._end(last), self._loop)
             self._is_closed = True
-        if self._thread is not None and not self.is_current:
+        # A `__del__` may get here while Python shuts down, when the thread runs no more: since
+        # 3.13 a join then waits for ever.
+        if self._thread is not None and not self.is_current and not sys.is_finalizing():
             self._thread.join()
 
     async def _end(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
