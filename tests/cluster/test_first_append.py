@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -86,11 +87,12 @@ async def test_creating_needs_the_right_to_write_and_is_audited_once(tmp_path: P
                 await shop.produce("stock", "a", create=True)
         for offset in range(2):
             assert (await post(url, "orders/records?create=1", token))["first_offset"] == offset
+        acts = []
         async with asyncio.timeout(60):
-            while not (found := await admin.read("_audit", 1, wait_ms=1000)):
-                pass
-        acts = [json.loads(each.value) for each in found]
-        assert [(each["who"], each["request"], each["body"]) for each in acts] == [
-            ("shop", "POST /v1/streams/orders/records", {"create": 1})
-        ]
+            while not acts:
+                await asyncio.sleep(0.05)
+                with suppress(UnknownStream):  # the audit record may follow the answer
+                    found = [json.loads(each.value) for each in await admin.read("_audit")]
+                    acts = [(act["request"], act["body"]) for act in found if act["who"] == "shop"]
+        assert acts == [("POST /v1/streams/orders/records", {"create": 1})]
         assert [each.name for each in await admin.streams() if each.name[0] != "_"] == ["orders"]

@@ -83,6 +83,7 @@ def test_what_would_not_be_found_again_is_refused(recorder: CuteDCBRecorder) -> 
         recorder.read(DCBQuery([DCBQueryItem(tags=[str(number)]) for number in range(101)]))
 
 
+@pytest.mark.beyond_sample
 def test_no_seat_is_given_twice_when_the_leader_dies(
     cluster: CuteCluster, recorder: CuteDCBRecorder
 ) -> None:

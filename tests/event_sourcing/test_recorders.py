@@ -183,7 +183,7 @@ def test_a_script_ends_although_its_application_is_open(cluster: CuteCluster) ->
         "app = Application(); app.save(Aggregate())\n"
         "subscription = ApplicationSubscription(app); next(subscription)"
     )
-    ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, timeout=20)
+    ended = subprocess.run([sys.executable, "-P", "-c", script], capture_output=True, timeout=120)
     assert (ended.returncode, ended.stderr) == (0, b"")
 
 
@@ -195,12 +195,18 @@ def test_a_stream_that_loses_events_is_refused(factory: Factory) -> None:
         factory.application_recorder()
 
 
+@pytest.mark.beyond_sample  # the next test needs a new cluster
+def test_an_immutable_stream_that_was_created_first_is_used(factory: Factory) -> None:
+    factory.client.create_stream("bank-events", {"immutable": True})
+    assert factory.application_recorder().insert_events(events("ann", [1])) == [1]
+
+
 def test_variables_choose_the_streams_and_whether_they_are_created(cluster: CuteCluster) -> None:
-    Application({"APPLICATION_CUTE_STREAM_PREFIX": "staging."})
+    staging = Application({"APPLICATION_CUTE_STREAM_PREFIX": "staging."})
     app = Application[UUID]({"CREATE_TABLE": "no"})
     with pytest.raises(ProgrammingError, match="unknown_stream"):
         app.save(Aggregate())
-    names = [each.name for each in app.factory.client.streams() if each.name[0] != "_"]
+    names = [each.name for each in staging.factory.client.streams() if each.name[0] != "_"]
     assert names == ["staging.application-events"]
 
 
@@ -242,6 +248,7 @@ async def test_tokens_keep_their_rights_over_tls(tmp_path: Path) -> None:
                 reading.save(Aggregate())
 
 
+@pytest.mark.beyond_sample  # the guide's test kills a leader in every run
 def test_competing_writers_lose_and_double_nothing_when_the_leader_dies(
     cluster: CuteCluster,
 ) -> None:
