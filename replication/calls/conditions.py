@@ -77,7 +77,7 @@ def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
         stream = machine.streams[command.stream]
         refusal = stream.refusal_of(command, stream.next_offset)
     elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
-        trial = Trial(machine.streams, machine.producers, machine.groups)
+        trial = Trial(machine.streams, machine.producers, machine.groups, machine.positioned)
         refusal = trial.refusal_of(command, machine.applied_term)
         # An earlier part may rely on a command that is still under way.
         at = refusal.facts.get("part_index") if refusal is not None else None

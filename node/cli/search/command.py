@@ -132,9 +132,9 @@ async def search(
             on = (await client.index(stream, index)).on
             is_json = on.startswith("value:") and not is_text
             if is_json or not count:
-                terms = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
+                asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
                 have = "these have" if count else "no record has"
-                print(f"{have} {terms} in {on}", file=sys.stderr)
+                print(f"{have} {asked} in {on}", file=sys.stderr)
 
 
 def _ms(option: str, position: Position | None) -> int | None:
