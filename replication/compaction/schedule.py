@@ -28,7 +28,7 @@ class Pass(NamedTuple):
     urgency: float
     """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
     keeps_places: bool = False
-    """As in `CompactedRun`."""
+    """True if merged records keep their places in the one order, as in `CompactedRun`."""
 
 
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
