@@ -67,9 +67,6 @@ class Feeds:
         self._context = context
         self._feeds: dict[Hashable, _Feed] = {}
 
-    def __len__(self) -> int:
-        return len(self._feeds)
-
     async def follow(self, key: Hashable, source: Source, seat: Seat, heartbeat_s: float) -> None:
         """Have `seat` fed until it must read for itself, which is at once if it is behind."""
         feed = self._feeds.get(key)

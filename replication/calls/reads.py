@@ -301,7 +301,8 @@ class Reads(BatchReads):
 
     def applied(self) -> None:
         """Wake the readers that wait for the entries just applied."""
-        self.order.applied()
+        if self.order.waiters:
+            self.order.applied()
         for name in self._machine.changed:
             for waiter in self._change_waiters.get(name, ()):
                 resolve(waiter)

@@ -67,7 +67,7 @@ class _Ahead(NamedTuple):
     batches: dict[int, list[Batch]]
     size_bytes: int
     swaps: int
-    """`Recent.swaps` before they were read: what compaction has removed since must not be served."""
+    """`Recent.swaps` before they were read: what compaction removed since must not be served."""
 
 
 class Order:
@@ -82,7 +82,8 @@ class Order:
         """The streams of each pattern, and the `index_changes` at which that was so."""
         self._trimmed: dict[int, tuple[int, int]] = {}
         """A log start offset and the Raft index of the record below it, by stream id."""
-        self._waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
+        self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
+        """The readers that wait for records, by their patterns."""
 
     def attach(self, machine: StateMachine, files: StreamFiles) -> None:
         """Read from this state and its files from now on."""
@@ -274,7 +275,7 @@ class Order:
         if any(each.through > after and patterns.match(each.name) for each in gone):
             return
         waiter = asyncio.get_running_loop().create_future()
-        waiters = self._waiters.setdefault(patterns, {})
+        waiters = self.waiters.setdefault(patterns, {})
         waiters[waiter] = None
         try:
             with contextlib.suppress(TimeoutError):
@@ -283,15 +284,15 @@ class Order:
         finally:
             del waiters[waiter]
             if not waiters:
-                del self._waiters[patterns]
+                del self.waiters[patterns]
 
     def applied(self) -> None:
         """Wake the readers of the streams that the entries just applied have changed."""
-        if self._waiters and (changed := self._machine.changed):
+        if changed := self._machine.changed:
             self._wake(lambda patterns: any(map(patterns.match, changed)))
 
     def _wake(self, is_due: Callable[[Patterns], bool]) -> None:
-        for patterns, waiters in self._waiters.items():
+        for patterns, waiters in self.waiters.items():
             if is_due(patterns):
                 for waiter in waiters:
                     if not waiter.done():

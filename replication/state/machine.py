@@ -174,10 +174,8 @@ class StateMachine(StreamWork):
         )
         if self.feature_level >= 6:
             stream.epochs = stream.epochs.written(term, batch.base_offset)
-        begins_segment = stream.add(batch, at)
-        if self.feature_level >= 6:
-            stream.segments.appended_at(index)
             self.batch_number += 1
+        begins_segment = stream.add(batch, at, index if self.feature_level >= 6 else 0)
         if begins_segment:
             self._drop(stream)
         self.recent.add(stream.id, batch)

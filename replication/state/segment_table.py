@@ -125,7 +125,7 @@ class Segments:
             and batch.base_offset - newest.base_offset <= RELATIVE_OFFSET_MAX
         )
 
-    def add(self, batch: Batch, at: int, *, begins_segment: bool) -> None:
+    def add(self, batch: Batch, at: int, *, begins_segment: bool, last_index: int = 0) -> None:
         self.size_bytes += batch.size
         base_offset, size, first_at = batch.base_offset, batch.size, at
         if not begins_segment:
@@ -133,11 +133,8 @@ class Segments:
             base_offset = newest.base_offset
             first_at = newest.first_at if newest.size_bytes else at
             size += newest.size_bytes
-        self._rows.append(SegmentRow(base_offset, batch.next_offset, size, first_at, at))
-
-    def appended_at(self, index: int) -> None:
-        """Note the Raft index of the batch that was just added."""
-        self._rows[-1] = replace(self._rows[-1], last_index=index)
+        row = SegmentRow(base_offset, batch.next_offset, size, first_at, at, last_index=last_index)
+        self._rows.append(row)
 
     def bound_indexes(self, index: int) -> None:
         """Give `index` to the segments whose `last_index` was not kept."""

@@ -122,7 +122,7 @@ class Stream:
             self.number("dedupe.max.entries", DEDUPE_ENTRIES),
         )
 
-    def add(self, batch: Batch, at: int) -> bool:
+    def add(self, batch: Batch, at: int, last_index: int = 0) -> bool:
         """Add a batch of log time `at` at the end; return whether it begins a segment."""
         begins_segment = not self.segments.takes(
             batch,
@@ -131,7 +131,7 @@ class Stream:
             age_ms_max=self._segment_ms_max,
             log_start_offset=self.log_start_offset,
         )
-        self.segments.add(batch, at, begins_segment=begins_segment)
+        self.segments.add(batch, at, begins_segment=begins_segment, last_index=last_index)
         self.next_offset = batch.next_offset
         self.last_timestamp = batch.timestamp
         self.chain = batch.digest()

@@ -18,6 +18,7 @@ from msgspec import UnsetType
 
 from ....common.moments import is_time_not_offset, looks_like_seconds, parse_place
 from ....common.units import KiB, MiB
+from ....replication.calls.reads import Reads
 from ....replication.errors import OffsetTrimmed, UnknownStream
 from ....replication.order.merge import Merge, Part
 from ....replication.order.order import LogGap, Overtaken
@@ -130,17 +131,19 @@ async def _last_before(
     last = reads.order.applied_index
     for stream in streams_of(context, caller, query):
         await context.turns.take(share)
-        while True:
-            with contextlib.suppress(OffsetTrimmed):  # then it looks again
-                try:
-                    offset = await reads.find_timestamp(stream.name, ms)
-                    batches = await reads.batches(reads.find(stream.name), offset, 1)
-                except UnknownStream:
-                    break
-                for batch in batches[:1]:
-                    last = min(last, next(at for end, at, _ in batch.places() if end > offset) - 1)
-                break
+        with contextlib.suppress(UnknownStream):
+            last = min(last, await _entry_at(reads, stream, ms) - 1)
     return last
+
+
+async def _entry_at(reads: Reads, stream: Stream, ms: int) -> int:
+    """Return the Raft index of the stream's first record at or after a time, else INTEGER_MAX."""
+    while True:
+        offset = await reads.find_timestamp(stream.name, ms)
+        with contextlib.suppress(OffsetTrimmed):
+            batches = await reads.batches(reads.find(stream.name), offset, 1)
+            runs = batches[0].places() if batches else ()
+            return next((index for end, index, _ in runs if end > offset), INTEGER_MAX)
 
 
 async def read_log_page(

@@ -297,7 +297,9 @@ class StreamOwner(Caller):
         return DeleteStream(name, node.wall_ms())
 
     def _trim(self, name: str, node: SimNode) -> Command:
-        return TrimStream(name, self.rng.randrange(20), node.wall_ms())
+        stream = node.process.recovered.machine.streams.get(name) if node.process else None
+        near = (stream.log_start_offset if stream else 0) + self.rng.randrange(4)
+        return TrimStream(name, self.rng.choice((near, self.rng.randrange(20))), node.wall_ms())
 
     def _filling(self, name: str, node: SimNode) -> Command:
         value = self.rng.randbytes(20) * 20

@@ -43,8 +43,8 @@ def _(patch: pytest.MonkeyPatch) -> None:
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Stream.add
 
-    def add(self: Stream, batch: Batch, at: int) -> bool:
-        return original(self, batch, batch.timestamp)
+    def add(self: Stream, batch: Batch, at: int, last_index: int) -> bool:
+        return original(self, batch, batch.timestamp, last_index)
 
     patch.setattr(Stream, "add", add)
 
