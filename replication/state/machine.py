@@ -303,6 +303,7 @@ class StateMachine(StreamWork):
             self._begin_log_time(command.timestamp)
         if self.feature_level < 6 <= command.level:
             self._raise_streams(command.timestamp)
+            self.batch_number = 1  # behind this entry's batches from below the level
             self.bound_indexes(index)
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_right, insort
 from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any, NamedTuple
@@ -13,10 +13,9 @@ from ...types import Receipt
 
 
 class Placed(NamedTuple):
-    """A record in the order. Tuples compare as their places do."""
+    """A record in the order."""
 
     entry: int
-    number: int
     stream_id: int
     offset: int
     name: str
@@ -31,8 +30,6 @@ class OrderModel:
         """
         self._records: list[Placed] = []
         self._is_numbered = False
-        self._next = 0, 0
-        """The Raft index and the number that the next batch of that entry gets."""
 
     def applied(self, command: Command, result: Any) -> None:
         if isinstance(command, RaiseLevel):
@@ -43,21 +40,19 @@ class OrderModel:
             self.moved.add(command.stream_id)  # it was planned before the level rose
 
     def appended(self, receipt: Receipt) -> None:
-        number = self._next[1] if self._next[0] == receipt.index else 0
         stream_id = int((receipt.id or "").rpartition("-")[2])
-        if self._is_numbered:
-            self._next = receipt.index, number + 1
-        else:
-            self.early.add(stream_id)
-        self._records += [
-            Placed(receipt.index, number, stream_id, offset, receipt.stream)
-            for offset in range(receipt.first_offset, receipt.last_offset + 1)
-        ]
+        for offset in range(receipt.first_offset, receipt.last_offset + 1):
+            record = Placed(receipt.index, stream_id, offset, receipt.stream)
+            if self._is_numbered:
+                self._records.append(record)
+            else:  # within an entry these go by their streams
+                insort(self._records, record)
+                self.early.add(stream_id)
 
     def between(self, patterns: Patterns, after: int, until: int) -> Iterator[Placed]:
         """Yield the records of the entries `(after, until]` in their order, removed ones too."""
         first, end = (bisect_right(self._records, at, key=_entry_of) for at in (after, until))
-        for each in sorted(self._records[first:end]):
+        for each in self._records[first:end]:
             if patterns.match(each.name) and each.stream_id not in self.moved:
                 yield each
 

@@ -77,7 +77,7 @@ class OrderReader:
                 break
             offsets = [each for each in part.batch.rows()[0] if part.start <= each < part.end]
             found += [
-                Placed(part.index, part.number, part.stream.id, offset, part.stream.name)
+                Placed(part.index, part.stream.id, offset, part.stream.name)
                 for offset in (offsets[::-1] if is_down else offsets)
             ]
         if after < until:
