@@ -72,10 +72,13 @@ class ReplicatedTransactions:
         elif state is TransactionState.COMMITTED:
             await self._held.begin(holder, timeout_s=timeout_s)
         if self._held.is_lost(holder):
-            # Behind an abort that nobody asked for, the rest of it would be committed alone.
-            may_skip_abort = connection is not None and not self._held.had_parts(holder)
-            self._note(holder, connection if may_skip_abort else _ENDED)
-            raise TransactionEnded("its transaction is lost: begin it again")
+            # A client whose first AddPartitions is refused aborts without a request, and adds
+            # again. Behind such an abort the rest of a transaction with parts would be committed
+            # alone. If nobody knows, let it in and refuse its parts: then it asks for the abort.
+            had_parts = connection is None or self._held.had_parts(holder)
+            if had_parts is not None:
+                self._note(holder, _ENDED if had_parts else connection)
+                raise TransactionEnded("its transaction is lost: begin it again")
         self._note(holder, _BEGUN)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:

@@ -44,8 +44,8 @@ class HeldTransactions:
         """Return whether the producer is neither forgotten nor fenced."""
         return not isinstance(self._machine.producers.transaction(producer), Refused)
 
-    def had_parts(self, producer: tuple[int, int]) -> bool:
-        """Return whether a known producer sent a part since it last asked for an end."""
+    def had_parts(self, producer: tuple[int, int]) -> bool | None:
+        """Return whether a known producer sent a part since its last end; None after a restore."""
         return self._machine.producers[producer[0]].has_parts
 
     def offsets(self) -> set[tuple[str, str]]:

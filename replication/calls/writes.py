@@ -33,6 +33,7 @@ from ..state.commands import (
     Command,
     CreateStream,
     DeleteStream,
+    RefuseParts,
     Transact,
     TrimStream,
     check_readable,
@@ -281,9 +282,10 @@ class Writes:
             self.check_intake()
         except Throttled as refusal:
             # A repeat is answered from the state and adds no load: do not throttle it.
-            if not isinstance(engine.machine.repeat_of(command), FirstReceipt):
+            if isinstance(engine.machine.repeat_of(command), FirstReceipt):
+                guard = self._unless_repeat(command, partial(_same, refusal))
+            elif not isinstance(command, RefuseParts):  # the next leader must know of the throttled
                 raise
-            guard = self._unless_repeat(command, partial(_same, refusal))
         else:
             adds_records = body_bytes > 0 and isinstance(command, AppendBatch | Transact)
             excess = self._excess_of(command) if adds_records else None

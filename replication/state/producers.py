@@ -91,8 +91,8 @@ class Producer:
         self.transaction = TransactionState.NONE
         self.timeout_ms = 0
         """Timeout of its transactions; 0 if it named none, or did so below feature level 6."""
-        self.has_parts = False
-        """True from a transaction's first part until the producer ends it, even if it is lost."""
+        self.has_parts: bool | None = False
+        """True from a transaction's first part until the producer ends it; None if unknown."""
         self.is_renewed = False
         """True if the current epoch was requested by the holder of the one before."""
         self.gaps_before = 0
@@ -338,7 +338,7 @@ class ProducerTable:
         for producer in self._producers.values():
             producer.gaps_before = index
             if producer.name is not None:  # it may be in a later transaction, which must abort
-                producer.transaction = TransactionState.OPEN
+                producer.transaction, producer.has_parts = TransactionState.OPEN, None
 
     def dump(self) -> Copy:
         """Copy all producers quickly, for `producer_rows`."""
@@ -386,7 +386,7 @@ class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
     is_renewed: bool = False
     gaps_before: int = 0
     timeout_ms: int = 0
-    has_parts: bool = False
+    has_parts: bool | None = False
 
 
 Copy: TypeAlias = list[tuple[ProducerRow, dict[int, Sent]]]

@@ -212,7 +212,8 @@ class HeldTable:
         if (refused := self.refusal_of_room(size - spare)) is not None:
             return refused
         held = held or self._open(holder, now)
-        self._producers[holder[0]].has_parts |= size > 0
+        if size:
+            self._producers[holder[0]].has_parts = True
         held.size += size
         self.size += size
         return held

@@ -160,6 +160,20 @@ async def test_a_part_that_found_no_room_has_to_come_again(
     assert (await values(node))[0] == ("a" if comes_again else "later")
 
 
+async def test_an_overloaded_leader_logs_its_refusal_for_the_next_one(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        node.replica.writes._waiting_bytes_max = -1
+        assert await send(end, who, 1, b"b") != 0
+    await node.restart()
+    async with kafka(node.config.http) as end:
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+    assert await values(node) == []
+
+
 async def test_a_batch_under_another_name_leaves_the_transaction_alone(any_node: Any) -> None:
     await any_node.create("orders")
     async with kafka(any_node.config.http) as end:

@@ -120,3 +120,26 @@ async def test_a_late_refusal_leaves_a_committed_transaction_alone(
     with pytest.raises(TransactionEnded):
         await leader.transactions.abort(leader.producer, 1)
     assert leader.records == 1
+
+
+@pytest.mark.parametrize("was_committed", [True, False])
+async def test_after_a_restore_no_second_half_is_committed(leader: Leader, was_committed) -> None:
+    """The first half may have gone to the lost cluster, however often partitions are added."""
+    if was_committed:
+        await leader.commit()
+    before, machine = leader.records, leader.feed.machine
+    machine.fork(machine.applied_index + 1, 2, leader.feed.now)
+    leader.status.term += 1
+    for _ in range(2):
+        with suppress(TransactionEnded):
+            await leader.open()
+    await leader.send(7)
+    with pytest.raises(TransactionEnded):
+        await leader.commit()
+    assert leader.records == before
+
+    await leader.transactions.abort(leader.producer, 1)
+    await leader.open()
+    assert await leader.send(8) == 0
+    await leader.commit()
+    assert leader.records == before + 1
