@@ -93,17 +93,27 @@ LIMITS: Final[Mapping[str, Limit]] = {
         "stop consumers that nobody needs, or let each subscribe to fewer topics",
     ),
     "kafka_transaction": Limit(
-        4 << 20,
+        2 << 30,
         "bytes in the open Kafka transaction of producer {producer}",
         "The next part is refused, and the transaction cannot be committed. Each batch and each"
-        " offset counts 256 bytes more. The limit rises with the largest `max.message.bytes`.",
+        " offset counts 256 bytes more.",
         "commit more often",
+        most_before=4 << 20,
     ),
     "kafka_transactions": Limit(
         64 << 20,
-        "bytes in all open Kafka transactions",
-        "Producers wait until other transactions end.",
+        "bytes of open Kafka transactions in memory",
+        "Producers wait until other transactions end. Each has about 4 MiB there; the rest is in"
+        " side streams.",
         "commit more often, or lower `transaction.timeout.ms`",
+    ),
+    "kafka_sides": Limit(
+        2_000,
+        "side streams of large Kafka transactions",
+        "A producer that needs another one waits until other transactions have ended and are"
+        " settled. A transaction has one for each partition that does not fit into its 4 MiB of"
+        " memory, and fails if it has them all.",
+        "commit more often, or write to fewer partitions",
     ),
     "open_jobs": Limit(
         200_000,

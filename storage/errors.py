@@ -63,6 +63,8 @@ class DamagedBatch(Damaged):
         super().__init__(path, position, reason)
         self.base_offset = base_offset
         self.offset = offset
+        self.side: int | None = None
+        """The number of the damaged log, if a link led there from the one that was read."""
 
 
 class BadCopy(StorageError):

@@ -24,7 +24,8 @@ from ...replication.errors import (
 )
 from ...replication.rosters import Committer
 from ...replication.state.commands import Part
-from ...replication.state.kafka.held import REFUSED_MAX, overtakes
+from ...replication.state.kafka.held import REFUSED_MAX
+from ...replication.state.kafka.parts import overtakes
 from ...replication.state.producers import TransactionState
 from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context

@@ -41,6 +41,17 @@ class BatchReads:
 
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
+        found = await self._some(stream, offset, bytes_max)
+        while found and any(found[-1].next_offset in link[:2] for link in stream.links):
+            room = bytes_max - sum(batch.size for batch in found)
+            more = await self._some(stream, found[-1].next_offset, room) if room > 0 else []
+            if not more or more[0].size > room:
+                break
+            found = found + more
+        return found
+
+    async def _some(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, but only up to where a link begins or ends."""
         if offset >= stream.next_offset:
             return []
         recent = self._machine.recent.read(stream.id, offset, bytes_max)
@@ -60,6 +71,8 @@ class BatchReads:
     async def _from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
+        if self._machine.has_unwritten_link:
+            self._engine.background.persistence.write_now()  # ahead of the read, on its thread
         while True:
             try:
                 return await self.run(job)
@@ -69,17 +82,18 @@ class BatchReads:
                 raise
             except DamagedBatch as damage:
                 if not await self._repaired(stream.id, damage, deadline):
-                    raise self._unreadable(stream, damage) from damage
+                    raise self._unreadable(stream, offset, damage) from damage
 
-    def _unreadable(self, stream: Stream, damage: DamagedBatch) -> Unreadable:
-        copies = self._engine.background.repairs.copies(stream.id, damage.offset)
+    def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
+        copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
+        offset = offset if damage.side else damage.offset  # a side has offsets of its own
         found = ", ".join(f"{node}'s is {what}" for node, what in copies.items())
         return Unreadable(
-            f"the records of {stream.name} at offset {damage.offset} are damaged here;"
+            f"the records of {stream.name} at offset {offset} are damaged here;"
             f" of the copies {found or 'there is none'}",
             reason="damaged",
             stream=stream.name,
-            offset=damage.offset,
+            offset=offset,
         )
 
     async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:

@@ -6,10 +6,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from ..engine.background import Background
 from ..engine.engine import Engine
-from ..errors import Refused
+from ..errors import DiskFull, LimitReached, Refused, Throttled
+from ..levels import NEWEST_LEVEL
+from ..limits import LIMITS, refusal
 from ..rosters import Committer
-from ..state.commands import EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
+from ..state.commands import AppendBatch, EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
 from ..state.machine import StateMachine
 from ..types import Append, OffsetCommit
 from .groups import Groups
@@ -27,9 +30,11 @@ class HeldTransactions:
         self._writes = writes
         self._groups = groups
         self._machine: StateMachine
+        self._background: Background
 
     def attach(self, engine: Engine) -> None:
         self._machine = engine.machine
+        self._background = engine.background
 
     @property
     def are_kept(self) -> bool:
@@ -60,13 +65,28 @@ class HeldTransactions:
         self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float
     ) -> None:
         """Hold a batch; a repeat is no error. Raises an append's errors, and LimitReached."""
-        size = len(append.body)
-        # Clients retry this until there is room: spare the log their bytes.
-        if (refusal := self._machine.held.refusal_of_room(size)) is not None:
-            raise refusal
         now_ms = self._writes.wall_ms()
-        command = HoldBatch(producer, sequence, batch_of(append, now_ms, None), now_ms)
-        await self._writes.call(command, timeout_s, body_bytes=size)
+        batch = batch_of(append, now_ms, None)
+        # Clients retry this until there is room: spare the log their bytes.
+        if (refused := self._refusal_of_room(producer[0], batch)) is not None:
+            raise refused
+        command = HoldBatch(producer, sequence, batch, now_ms)
+        await self._writes.call(command, timeout_s, body_bytes=len(append.body))
+
+    def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
+        """Judge by memory or by side streams. These differ between nodes, so apply cannot."""
+        held, sides = self._machine.held, self._machine.sides
+        if not held.goes_aside(producer_id, batch):
+            return held.refusal_of_room(len(batch.body))
+        own, most = held.asides_of(producer_id), LIMITS["kafka_sides"].most
+        if batch.stream not in own and len(sides) >= most:
+            kind = LimitReached if len(own) >= most else Throttled
+            return refusal("kafka_sides", NEWEST_LEVEL, {}, kind)
+        # Settling writes the bytes once more before their side goes.
+        if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
+            detail = "too little room on the disks to settle large transactions"
+            return DiskFull(detail, free_bytes=self._background.capacity.free_bytes)
+        return None
 
     async def hold_offsets(
         self,

@@ -45,9 +45,10 @@ def _positions(machine: StateMachine) -> Use | None:
 
 
 def _kafka_transaction(machine: StateMachine) -> Use:
-    sizes = ((each.size, each.producer_id) for each in machine.held.by_producer.values())
+    opened = machine.held.by_producer.values()
+    sizes = ((each.size + each.aside_bytes, each.producer_id) for each in opened)
     size, producer_id = max(sizes, default=(0, 0))
-    return Use(size, {"producer": str(producer_id)}, machine.held.bytes_max)
+    return Use(size, {"producer": str(producer_id)})
 
 
 def _open_jobs(machine: StateMachine) -> Use:
@@ -106,6 +107,7 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "kafka_members": lambda machine: Use(machine.rosters.size),
     "kafka_transaction": _kafka_transaction,
     "kafka_transactions": lambda machine: Use(machine.held.size),
+    "kafka_sides": lambda machine: Use(len(machine.sides)),
     "open_jobs": _open_jobs,
     "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
     "tokens": lambda machine: Use(len(machine.tokens)),

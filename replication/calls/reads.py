@@ -204,7 +204,7 @@ class Reads(BatchReads):
             if row.count < count:
                 count -= row.count
                 continue
-            if row.generation:
+            if row.count < row.end_offset - row.base_offset:
                 return await self._counted_back(stream, row.base_offset, row.end_offset, count)
             return max(stream.log_start_offset, row.end_offset - count)
         return stream.log_start_offset

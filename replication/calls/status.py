@@ -182,7 +182,7 @@ class Status:
             capacity.full_in_ms(),
             len(streams),
             sum(stream.next_offset for stream in streams),
-            sum(stream.segments.size_bytes for stream in streams),
+            sum(stream.segments.size_bytes for stream in machine.with_sides()),
             background.repairs.count,
             background.repairs.unrepaired_count,
             machine.recent.size_bytes,

@@ -7,6 +7,8 @@
 The leader has its segment already and only puts it in its place. All steps are short jobs on the
 streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
 
+Links are settled in the same way (`settling.py`), whenever no pass is due.
+
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
 that is whole, it keeps what it has.
@@ -22,6 +24,7 @@ from typing import Any
 
 from ...storage.errors import DamagedBatch
 from ...storage.segments.offset_index import POSITION_MAX
+from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
 from ..peers.fetcher import PIECE_BYTES, Fetcher, Steps
 from ..raft.messages import RepairData, RepairRead
@@ -32,8 +35,9 @@ from ..state.commands import CompactStream
 from ..state.compacted_run import CompactedRun
 from ..state.segment_table import SegmentRow
 from .fetched_segment import FetchedSegment
-from .merging import Outcome, PassWork, RunWork, Step, or_damage
+from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_damage
 from .schedule import due_ends, due_pass
+from .settling import due_link
 
 logger = logging.getLogger(__name__)
 
@@ -51,7 +55,9 @@ FIRST_REQUEST = 1 << 32
 
 
 class Compactor:
-    def __init__(self, context: WorkContext, repairs: Repairs, log_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, context: WorkContext, repairs: Repairs, capacity: Capacity, log_ms: Callable[[], int]
+    ) -> None:
         self._jobs = context.jobs
         self._core = context.core
         self._machine = context.machine
@@ -61,20 +67,25 @@ class Compactor:
         self._propose = context.propose
         self._wake = context.wake
         self._repairs = repairs
+        self._capacity = capacity
         self._log_ms = log_ms
         self._is_busy = False
         self._step_began = 0.0
         self._next_at = 0.0
         self._look_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
-        self._pass: PassWork | None = None
+        self._pass: PassWork | LinkWork | None = None
+        self._settle_at = 0.0
+        self._settled_last = 0
+        """Id of the stream whose link this node began to settle last."""
         self._proposed: CompactedRun | None = None
+        self._agreed_run: CompactedRun | None = None
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
     def is_passing(self) -> bool:
         """True while this node, as the leader, makes a compaction pass."""
-        return self._pass is not None
+        return isinstance(self._pass, PassWork)
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Begin the next step if it is due.
@@ -90,6 +101,8 @@ class Compactor:
             self._do_run()
         elif not self._core.is_leader or self._machine.applied_term != self._core.term():
             self._end_pass()
+        elif self._proposed is not None and self._proposed is self._agreed_run:
+            self._end_pass()  # its records were trimmed or deleted before it could be done
         elif self._proposed is None and not is_serving:
             self._do_pass(now)
 
@@ -132,9 +145,14 @@ class Compactor:
             made = None
             if self._pass is not None and self._proposed == run:
                 made, self._proposed = self._pass.hand_over(), None
+                if run.side:
+                    self._end_pass()
+                    self._settle_at = 0.0
             elif self._pass is not None:
                 # Another leader's run: the segments that this pass looks at are about to change.
                 self._end_pass()
+            if run.side and made is None and not self._has_room(run.size_bytes):
+                return
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
         self._run(partial(or_damage, work.step), partial(self._run_stepped, work))
 
@@ -224,23 +242,38 @@ class Compactor:
     # ---- passes, on the leader
 
     def _do_pass(self, now: float) -> None:
-        work = self._pass
-        if work is None:
-            if now < self._look_at:
-                return
-            self._look_at = now + self._limits.compaction_period_s
-            streams = self._machine.streams.values()
-            if self._machine.feature_level >= 3:
-                for end in due_ends(streams, self._log_ms()):
-                    self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
-            plan = due_pass(streams, self._log_ms())
-            if plan is None:
-                return
-            keys_max = self._limits.compaction_keys_max
-            work = self._pass = PassWork(self._stream_files, plan, keys_max)
-        self._run(partial(or_damage, work.step), partial(self._pass_stepped, work))
+        work = self._pass = self._pass or self._due_pass(now) or self._due_link(now)
+        if work is not None:
+            self._run(partial(or_damage, work.step), partial(self._pass_stepped, work))
 
-    def _pass_stepped(self, work: PassWork, done: Future[Step | DamagedBatch | None]) -> None:
+    def _due_pass(self, now: float) -> PassWork | None:
+        if now < self._look_at:
+            return None
+        self._look_at = now + self._limits.compaction_period_s
+        streams = self._machine.streams.values()
+        if self._machine.feature_level >= 3:
+            for end in due_ends(streams, self._log_ms()):
+                self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
+        plan = due_pass(streams, self._log_ms())
+        return plan and PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
+
+    def _due_link(self, now: float) -> LinkWork | None:
+        if not self._machine.sides or now < self._settle_at:
+            return None
+        self._settle_at = now + AGAIN_S  # unless this one is settled
+        plan = due_link(self._machine.streams.values(), self._settled_last)
+        if plan is None or not self._has_room(plan.link.size_bytes):
+            return None
+        self._settled_last = plan.stream_id
+        return LinkWork(self._stream_files, plan)
+
+    def _has_room(self, size: int) -> bool:
+        """Return whether the disk can take a link's bytes once more, and as much for the log."""
+        return (self._capacity.free_bytes or 0) > 2 * size
+
+    def _pass_stepped(
+        self, work: PassWork | LinkWork, done: Future[Step | DamagedBatch | None]
+    ) -> None:
         step = done.result()
         if isinstance(step, DamagedBatch):
             self._spend(0)
@@ -252,7 +285,7 @@ class Compactor:
             return
         if step is None:
             self._end_pass()
-        elif step.below is not None:
+        elif step.below is not None and isinstance(work, PassWork):
             if step.below > work.plan.cleaned_until:
                 self._agree(work, None, step.below)
             self._end_pass()
@@ -264,17 +297,21 @@ class Compactor:
             self._proposed = step.run
             self._agree(work, step.run, 0)
 
-    def _agree(self, work: PassWork, run: CompactedRun | None, cleaned_until: int) -> None:
+    def _agree(
+        self, work: PassWork | LinkWork, run: CompactedRun | None, cleaned_until: int
+    ) -> None:
         plan = work.plan
         command = CompactStream(plan.name, plan.stream_id, run, cleaned_until, self._log_ms())
         size = len(run.bitmap) if run is not None else 0
         self._propose(command, size, partial(self._agreed, work, run))
 
-    def _agreed(self, work: PassWork, run: CompactedRun | None, outcome: object) -> None:
+    def _agreed(self, work: PassWork | LinkWork, run: CompactedRun | None, outcome: object) -> None:
         if run is None:
             # There may be more, if this pass could not go all the way.
             self._look_at = clock.now()
-        elif outcome is not True and work is self._pass and run is self._proposed:
+        elif outcome is True:
+            self._agreed_run = run
+        elif work is self._pass and run is self._proposed:
             self._end_pass()
 
     def _end_pass(self) -> None:

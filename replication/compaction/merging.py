@@ -18,6 +18,7 @@ from ...storage.segments.names import SegmentName
 from ..disk.stream_files import StreamFiles
 from ..state.compacted_run import CompactedRun
 from .schedule import Pass
+from .settling import DueLink, Move, run_for
 
 STEP_BYTES = 64 << 10
 
@@ -51,7 +52,11 @@ class RunWork:
     """One run on this node: make the leader's segment again, or take `made`, and swap it in."""
 
     def __init__(
-        self, files: StreamFiles, stream_id: int, run: CompactedRun, made: Merge | None = None
+        self,
+        files: StreamFiles,
+        stream_id: int,
+        run: CompactedRun,
+        made: Merge | Move | None = None,
     ) -> None:
         self.stream_id = stream_id
         self.run = run
@@ -72,15 +77,13 @@ class RunWork:
             if self.run.inputs[-1] not in names:
                 return 0, Outcome.WAITS
             try:
-                self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
+                self._merge = self._begin(log)
             except ValueError:
                 return 0, Outcome.DIFFERS
-            self._merge = Merge(log, run_of(self.run))
         size = 0
         if self._merge.made is None:
-            assert self._bitmap is not None
             try:
-                size = self._merge.step(STEP_BYTES, self._bitmap)
+                size = self._make(self._merge)
             except WrongBitmap:
                 return 0, Outcome.DIFFERS
             if self._merge.made is None:
@@ -89,6 +92,18 @@ class RunWork:
             return size, Outcome.DIFFERS
         swap(log, run_of(self.run), self._merge.made)
         return size, Outcome.DONE
+
+    def _begin(self, log: Log) -> Merge | Move:
+        if self.run.side:
+            return Move(self._files, log, self.run.base_offset)
+        self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
+        return Merge(log, run_of(self.run))
+
+    def _make(self, merge: Merge | Move) -> int:
+        if isinstance(merge, Move):
+            return merge.step()
+        assert self._bitmap is not None
+        return merge.step(STEP_BYTES, self._bitmap)
 
     @property
     def bytes_written(self) -> int:
@@ -203,3 +218,33 @@ class PassWork:
         if self._merge is not None:
             self._merge.abandon()
             self._merge = None
+
+
+class LinkWork:
+    """The leader's settling of one link; to the compactor it is a pass with a single run."""
+
+    def __init__(self, files: StreamFiles, plan: DueLink) -> None:
+        self.plan = plan
+        self._files = files
+        self._move: Move | None = None
+
+    def step(self) -> Step | None:
+        """Take a step; None if the link is gone, or not written yet. Raises DamagedBatch."""
+        log, link = self._files.log(self.plan.stream_id), self.plan.link
+        if log is None or not log.first_offset <= link.base_offset < log.log_end_offset:
+            return None
+        self._move = self._move or Move(self._files, log, link.base_offset)
+        try:
+            size = self._move.step()
+        except OffsetOutOfRange:
+            return None
+        return Step(size, run_for(link, self._move.made) if self._move.made else None)
+
+    def hand_over(self) -> Move | None:
+        """Give the finished segment away, to be swapped in."""
+        move, self._move = self._move, None
+        return move
+
+    def abandon(self) -> None:
+        if (move := self.hand_over()) is not None:
+            move.abandon()

@@ -46,8 +46,9 @@ def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
 def pass_over(stream: Stream, now_ms: int) -> Pass | None:
     """Return the pass that is due over one stream.
 
-    Segments whose newest record is younger than `min.compaction.lag.ms` take no part. What is new
-    has to be `min.cleanable.dirty.ratio` of the rest, or older than `max.compaction.lag.ms`.
+    Segments whose newest record is younger than `min.compaction.lag.ms` take no part, nor do those
+    from the first link on. What is new has to be `min.cleanable.dirty.ratio` of the rest, or older
+    than `max.compaction.lag.ms`.
     """
     if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
         return None
@@ -59,7 +60,8 @@ def pass_over(stream: Stream, now_ms: int) -> Pass | None:
         if row.end_offset <= stream.cleaned_until:
             clean_bytes += row.size_bytes
             continue
-        if lag_ms_min and now_ms - row.last_at < lag_ms_min:
+        is_young = lag_ms_min and now_ms - row.last_at < lag_ms_min
+        if is_young or row.end_offset > stream.settled_until:
             break
         dirty_bytes += row.size_bytes
         end_offset = row.end_offset

@@ -100,9 +100,9 @@ class Persistence:
         if self.write_at == float("inf"):
             self.write_at = now + WRITE_DELAY_S
         if machine.created or machine.unwritten_bytes >= WRITE_BYTES or now >= self.write_at:
-            self._write_now()
+            self.write_now()
 
-    def _write_now(self) -> None:
+    def write_now(self) -> None:
         """Write all waiting batches in one job, so that a busy node writes large pieces."""
         self._writing, self.write_at = True, float("inf")
         created, self._machine.created = self._machine.created, []
@@ -150,7 +150,7 @@ class Persistence:
         """Make the state as of now durable, so that the log before it is not needed to recover."""
         self._checkpointing = True
         self._checkpoint_began = clock.now()
-        self._write_now()
+        self.write_now()
         snapshot = Snapshot(self._machine)
         deleted, self._machine.deleted = self._machine.deleted, []
         job = partial(self._save, snapshot, deleted)

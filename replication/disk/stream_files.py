@@ -1,10 +1,15 @@
-"""The streams' logs on disk. Everything here blocks, and runs on the streams thread."""
+"""The streams' logs on disk. Everything here blocks, and runs on the streams thread.
+
+`read` is the one place that resolves links: its callers get the side's batches, and never a link.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.link import in_place_of, is_link, source_of
 from ...storage.errors import DamagedBatch
 from ...storage.filesystem import FileSystem
 from ...storage.folder.data_folder import DataFolder
@@ -23,6 +28,16 @@ OPEN_SEGMENTS_MAX = 128
 
 That is enough for random reads in ten million records in segments of 16 MiB.
 """
+
+
+@contextmanager
+def blaming_side(side_id: int) -> Iterator[None]:
+    """Have damage that the block meets repaired in the side, not in the stream that links to it."""
+    try:
+        yield
+    except DamagedBatch as damage:
+        damage.side = side_id
+        raise
 
 
 class StreamFiles:
@@ -86,7 +101,18 @@ class StreamFiles:
         there. Raises DamagedBatch; OffsetOutOfRange, also after a trim that came in between.
         """
         log = self._logs.get(stream_id)
-        return log.read(offset, bytes_max) if log is not None else []
+        found = log.read(offset, bytes_max) if log is not None else []
+        if found and is_link(found[-1]):
+            return found[:-1] or self._read_linked(found[-1], offset, bytes_max)
+        return found
+
+    def _read_linked(self, link: Batch, offset: int, bytes_max: int) -> list[Batch]:
+        """Return batches of the link's side. It was written no later, and is removed no earlier."""
+        side_id, start = source_of(link)
+        with blaming_side(side_id):
+            at, end = start + offset - link.base_offset, start + link.span
+            found = self._logs[side_id].read(at, bytes_max, end=end)
+        return [in_place_of(link, batch, link.chain) for batch in found]
 
     def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
         """Return an offset from `start` on below which all records are older than `timestamp` (ms),
@@ -96,7 +122,7 @@ class StreamFiles:
         if log is None or start >= log.log_end_offset:
             return start, []
         offset = log.find_timestamp(timestamp, start)
-        return offset, log.read(offset, 1)
+        return offset, self.read(stream_id, offset, 1)
 
     # ---- damage
 

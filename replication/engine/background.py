@@ -89,7 +89,7 @@ class Background:
             self.repairs,
             shared_settings(context.core.timing, limits),
         )
-        self.compactor = Compactor(context, self.repairs, clocks.log_ms)
+        self.compactor = Compactor(context, self.repairs, self.capacity, clocks.log_ms)
         self.indexer = Indexer(
             jobs=context.jobs,
             machine=context.machine,

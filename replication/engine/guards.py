@@ -127,6 +127,10 @@ class Guard:
             if found is not Verdict.HOLDS:
                 return found
         for number, command in ahead:
+            if isinstance(command, EndTransaction):  # only files know what it links
+                linked = self._machine.held.asides_of(command.producer[0])
+                if any(watch.stream.name in linked for watch in self._watches):
+                    return Verdict.WAIT
             for append in _appends_of(command, self._machine):
                 if any(watch.is_broken_by(append) for watch in self._watches):
                     return Verdict.WAIT

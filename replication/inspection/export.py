@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
+from itertools import dropwhile, takewhile
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.link import is_link, resolved, source_of
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import Damaged
 from ...storage.folder import checkpoint
@@ -42,22 +43,35 @@ def records(folder: StoppedFolder, name: str) -> Iterator[tuple[str | None, Stor
     if name not in machine.streams:
         known = ", ".join(sorted(machine.streams))
         raise UnknownName(f"there is no stream {name}; there are: {known}")
+
+    def batches_of(stream_id: int, segment: int = 0) -> Iterator[Batch]:
+        """Yield a stream's batches; those of the files from the segment at that offset on."""
+        yield from _of_files(folder, stream_id, logs.get(stream_id), segment)
+        yield from newest.get(stream_id, ())
+
+    def linked(link: Batch) -> Iterator[Batch]:
+        side_id, start = source_of(link)
+        later = dropwhile(lambda each: each.base_offset < start, batches_of(side_id, start))
+        return resolved(link, takewhile(lambda each: each.base_offset < start + link.span, later))
+
     names = partitions_of(machine.streams, name)
     for stream in [machine.streams[each] for each in names]:
-        told_as = stream.name if len(names) > 1 else None
-        of_files = _of_files(folder, stream.id, logs.get(stream.id))
-        for batch in chain(of_files, newest.get(stream.id, ())):
-            if batch.next_offset > stream.log_start_offset:
-                for record in batch.records_from(stream.log_start_offset):
-                    yield told_as, record
+        told_as, start = stream.name if len(names) > 1 else None, stream.log_start_offset
+        for stored in (each for each in batches_of(stream.id) if each.next_offset > start):
+            for batch in linked(stored) if is_link(stored) else [stored]:
+                yield from ((told_as, record) for record in batch.records_from(start))
     if damages:
         raise Damaged(folder.wal_folder, 0, damages[0])
 
 
-def _of_files(folder: StoppedFolder, stream_id: int, log: LogState | None) -> Iterator[Batch]:
+def _of_files(
+    folder: StoppedFolder, stream_id: int, log: LogState | None, start: int
+) -> Iterator[Batch]:
     scan, log = LogScan(folder.files), log or LogState()
     seams = {each.base_offset: each for each in log.compacted}
     for name, (base_offset, size) in zip(log.names(), log.segments, strict=True):
+        if base_offset < start:
+            continue
         part = FilePart(store_path(folder.stream_folder(stream_id), *name), 0, size)
         seam = seams.get(base_offset)
         for seen in scan.segment(base_offset, [part], known_durable=size, seam=seam):

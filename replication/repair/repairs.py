@@ -105,7 +105,7 @@ class Repairs:
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
         """Have a batch repaired. `then` gets True to read again, False if nobody can help now."""
-        pending = self._note(stream_id, damage)
+        pending = self._note(damage.side or stream_id, damage)
         self._wake()
         if then is None:
             return
@@ -142,7 +142,7 @@ class Repairs:
 
     def places(self, count_max: int) -> list[DamagedPlace]:
         """Describe the first `count_max` pending repairs."""
-        names = {stream.id: stream.name for stream in self._machine.streams.values()}
+        names = {stream.id: stream.name for stream in self._machine.with_sides()}
         return [
             DamagedPlace(
                 names.get(pending.stream_id),

@@ -76,7 +76,7 @@ class Scrub:
         self._next_at = max(self._next_at, now - LATE_S_MAX)
         self._is_reading = True
         if not self._streams and not self._is_at_checkpoint:
-            self._streams = [stream.id for stream in self._machine.streams.values()]
+            self._streams = [stream.id for stream in self._machine.with_sides()]
             self._cursor = VerifyCursor()
             self._is_at_checkpoint = True
             self._checkpoint.begin()

@@ -262,7 +262,7 @@ class Search:
     async def _scan_down(self, start: int, end: int) -> int | None:
         """Scan from `end` down to `start`; return the next end, None at `start`."""
         count = self.stream.next_offset - self.stream.log_start_offset
-        descent = Descent(self._read, end, self.stream.segments.size_bytes / max(1, count))
+        descent = Descent(self._read, end, self.stream.size_bytes / max(1, count))
         while descent.at > start:
             if self.page.is_full or self._left_bytes <= 0:
                 return descent.at

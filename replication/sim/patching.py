@@ -21,6 +21,8 @@ from ..raft.upstream import Peer
 from ..runtime import clock, memory
 from ..snapshots import catchup
 from ..snapshots import source as snapshot_source
+from ..state.kafka import held
+from ..state.sides import side_work
 
 BOUNDS: list[tuple[Any, str, Any]] = [
     (leading, "BATCH_BYTES", 4 << 10),
@@ -31,6 +33,8 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (catchup, "PIECE_BYTES", 3 << 10),
     (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
     (snapshot_source, "IDLE_S", 4.0),
+    (held, "MEMORY_BYTES", 1_000),
+    (side_work, "SEGMENT_BYTES_MAX", 600),
 ]
 """Constants of the product, made so small that a few records reach them."""
 

@@ -243,7 +243,7 @@ class Simulation:
         """Tell whether the cluster is at rest.
 
         One node leads, all members have applied and written every entry, no promotion to voter is
-        pending, the newest feature level is in use, and all rot is repaired.
+        pending, the newest feature level is in use, links are settled, and all rot is repaired.
         """
         members = self._members()
         processes = [node.process for node in members if node.process is not None]
@@ -256,6 +256,7 @@ class Simulation:
         applied = {process.core.applied_index() for process in processes}
         machines = [process.recovered.machine for process in processes]
         written = not any(machine.unwritten_bytes or machine.compactions for machine in machines)
+        written &= not any(machine.sides.keys() - machine.held.side_ids() for machine in machines)
         written &= all(map(self._world.checks.ages.are_over, machines))
         is_raised = all(machine.feature_level == NEWEST_LEVEL for machine in machines)
         synced = all(process.core.synced for process in processes)
@@ -306,6 +307,7 @@ class Simulation:
                 stream.log_start_offset,
                 stream.next_offset,
                 stream.segments.rows(),
+                stream.links,
                 stream.cleaned_until,
                 stream.cleanings,
                 stream.chain,

@@ -34,6 +34,8 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     """Chain digest that the batch after the run carries."""
     first_offset: Number = 0
     """Offset of the first kept record; 0 if there is none, or an older build does not say."""
+    side: Number = 0
+    """Id of the side stream, if the run settles a link: it has no bitmap. From level 6 on."""
 
     @property
     def base_offset(self) -> int:

@@ -53,10 +53,14 @@ class FileWork:
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         self.streams: dict[str, Stream] = {}
+        self.sides: dict[int, Stream] = {}
+        """The side streams of large transactions, by id (`sides/side_work.py`)."""
         self.recent = recent
         self.unwritten: defaultdict[int, Unwritten] = defaultdict(Unwritten)
         """Applied batches and trims on their way to the streams' files, by stream id."""
         self.unwritten_bytes = 0
+        self.has_unwritten_link = False
+        """True if a link is among them: only the files can resolve it."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
         """Ids of deleted streams whose files are still there."""
@@ -66,6 +70,10 @@ class FileWork:
         """Compactions agreed upon, in their order, that are not yet done to the streams' files."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
+    def with_sides(self) -> list[Stream]:
+        """Return everything that has files: the streams, then the side streams."""
+        return [*self.streams.values(), *self.sides.values()]
+
     def ready(self) -> bool:
         """Return whether more may be applied, or False if too much waits for the disk."""
         is_behind = len(self.compactions) >= COMPACTIONS_MAX
@@ -74,6 +82,7 @@ class FileWork:
     def take_unwritten(self) -> dict[int, Unwritten]:
         """Return and reset the work that waits for the files; `written` counts it off."""
         taken, self.unwritten = dict(self.unwritten), defaultdict(Unwritten)
+        self.has_unwritten_link = False
         return taken
 
     def written(self, taken: dict[int, Unwritten]) -> None:
@@ -114,6 +123,10 @@ class FileWork:
             return False
         self.unwritten[stream.id].end_segment()
         return True
+
+    def _seal(self, stream: Stream) -> None:
+        if stream.segments.end():
+            self.unwritten[stream.id].end_segment()
 
     def _forget_files(self, stream: Stream) -> None:
         """Drop a deleted stream's pending work, and have its files removed."""

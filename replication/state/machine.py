@@ -12,7 +12,8 @@ Total: whatever a committed entry holds, the answer is a result or a refusal, ne
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
+from types import MappingProxyType
 from typing import Any
 
 from ...storage.batches.batch import build_batch
@@ -61,10 +62,11 @@ from .commands import (
 from .dedupe import Appended
 from .file_work import FileWork
 from .group_work import GroupWork
-from .kafka.held import HeldTable
+from .kafka.parts import Commit
 from .producers import KAFKA_EPOCH_MAX, TransactionState
 from .recent import Recent
 from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt
+from .sides.side_work import SideWork
 from .stream import Stream
 from .stream_work import StreamWork
 from .tokens import TokenTable
@@ -74,9 +76,10 @@ STEP_BACK_MS_MAX = 10_000
 """Largest lag of a new leader's clock for which a stream's stamps stand still instead of going
 back. Beyond it they do go back: a clock was wrong.
 """
+_NO_SIDES: Mapping[str, int] = MappingProxyType({})
 
 
-class StateMachine(StreamWork):
+class StateMachine(SideWork):
     """All of the replicated state."""
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
@@ -87,9 +90,6 @@ class StateMachine(StreamWork):
         """The members as of the applied index; None until the log names some."""
         self.members_index = 0
         self.transactions = TransactionTable()
-        self.held = HeldTable(
-            self.streams, self.producers, self.rosters, lambda: self.append_bytes_max
-        )
         self.tokens = TokenTable()
 
     def apply(self, index: int, term: int, command: memoryview | None) -> list[Any]:
@@ -103,6 +103,8 @@ class StateMachine(StreamWork):
             done = repeat or self._HANDLERS[type(item)](self, item, index, term)
             results.append(done)
         self.applied_index, self.applied_term = index, term
+        if self._has_loose_sides:
+            self.forget_loose_sides()
         return results
 
     def settle(self, index: int, config: Config) -> None:
@@ -156,7 +158,8 @@ class StateMachine(StreamWork):
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
         batch = build_batch(
             command.body,
-            count=command.count,
+            count=0 if stream.is_link_due else command.count,
+            span=command.count,
             base_offset=stream.next_offset,
             timestamp=timestamp,
             max_timestamp=timestamp if newest is None else max(timestamp, newest),
@@ -178,19 +181,25 @@ class StateMachine(StreamWork):
         self.unwritten_bytes += batch.size
         self.changed.add(stream.name)
         appended = Appended(
-            batch.base_offset, batch.count, timestamp, term, index, command.digest, at, epoch
+            batch.base_offset, batch.span, timestamp, term, index, command.digest, at, epoch
         )
         if command.producer is not None:
             self.producers.remember(command.producer, stream.id, appended, self.log_time)
         return appended
 
-    def _transact(self, command: Transact, index: int, term: int) -> TransactionReceipt | Refused:
+    def _transact(
+        self, command: Transact, index: int, term: int, sides: Mapping[str, int] = _NO_SIDES
+    ) -> TransactionReceipt | Refused:
+        """Write all or nothing. An append to a stream in `sides` stands for that side's batches."""
         self.groups.tick(self._lease_time(command))
         refusal = Trial(self.streams, self.producers, self.groups).refusal_of(command, term)
         if refusal is not None:
             return refusal
         appended = [
-            self.write(self.streams[part.stream], part, index, term) for part in command.appends
+            self._link(sides[part.stream], part, index, term)
+            if part.stream in sides
+            else self.write(self.streams[part.stream], part, index, term)
+            for part in command.appends
         ]
         committed = [
             self.groups.commit(part, self.streams[part.stream], index, term)
@@ -207,6 +216,7 @@ class StateMachine(StreamWork):
     def _delete(self, command: DeleteStream, index: int, term: int) -> Refused | None:
         refusal = self._delete_stream(command, index, term)
         self.held.lose_without_stream()
+        self._note_loose_sides()
         return refusal
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
@@ -214,9 +224,13 @@ class StateMachine(StreamWork):
         stream = self.streams.get(command.name)
         if stream is None or command.stream_id != stream.id:
             return unknown_stream(command.name)
+        if command.run is not None and command.run.side:
+            return self._settle_link(stream, command.run)
         if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
             return False
         if command.run is not None:
+            if command.run.end_offset > stream.settled_until:
+                return False
             if not stream.segments.replace(command.run):
                 return False
             self.compactions.append((stream.id, command.run))
@@ -257,7 +271,9 @@ class StateMachine(StreamWork):
         self, command: EndTransaction, index: int, term: int
     ) -> TransactionReceipt | Refused | None:
         ended = self.held.end(command, index, self.log_time)
-        return self._transact(ended, index, term) if isinstance(ended, Transact) else ended
+        if isinstance(ended, Commit):
+            return self._transact(ended.command, index, term, ended.sides)
+        return ended
 
     def _create_token(self, command: CreateToken, index: int, term: int) -> Refused | None:
         return self.tokens.create(command.token, command.timestamp, self.feature_level)

@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.link import is_link
 
 OBJECTS_BYTES = 450
 """Memory that a batch's Python objects take beside its bytes; a stretch takes it once more."""
@@ -136,13 +137,15 @@ class Recent:
         return found + following
 
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Return what `read` does, from the newest batches alone."""
+        """Return what `read` does, from the newest batches alone. It ends before a link."""
         batches = self._streams.get(stream_id)
         if not batches or offset < batches[0].base_offset:
             return None
         found: list[Batch] = []
         size = 0
         for batch in from_offset(batches, offset):
+            if is_link(batch):
+                return found or None
             size += batch.size
             if found and size > bytes_max:
                 break

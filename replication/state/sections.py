@@ -28,7 +28,7 @@ from .dedupe import Appended
 from .groups import GroupMeta
 from .index_definitions import IndexDefinition
 from .jobs import JobRows, sections_of
-from .kafka.held import Held
+from .kafka.parts import Held
 from .kafka.rosters import RosterRows, roster_sections
 from .machine import StateMachine
 from .positions import Row as GroupRow
@@ -36,7 +36,7 @@ from .positions import rows_of
 from .producers import ProducerRow, producer_rows
 from .segment_table import SegmentRow, Segments, files_match, undone
 from .settings import APPEND_BYTES
-from .stream import Stream
+from .stream import Link, Stream
 from .tokens import Token
 from .transactions import Row as TransactionRow
 
@@ -92,6 +92,8 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """Runs that `segments` shows already, and that the files have yet to undergo."""
     first_config: dict[str, int | str | bool] | None = None
     epochs: Epochs = Epochs()
+    links: list[Link] = []
+    is_side: bool = False
 
 
 class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -165,7 +167,8 @@ class Snapshot:
         for stream_id, run in machine.compactions:
             runs[stream_id].append(run)
         self._streams = [
-            _stream_row(stream, runs.get(stream.id, [])) for stream in machine.streams.values()
+            _stream_row(stream, runs.get(stream.id, []), is_side=stream.id in machine.sides)
+            for stream in machine.with_sides()
         ]
         self._keys = {name: stream.keys.dump() for name, stream in machine.streams.items()}
         self._producers = machine.producers.dump()
@@ -245,7 +248,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
         elif isinstance(section, StreamRow):
             if section.name in machine.streams or section.id in logs:
                 raise BadCheckpoint(f"stream {section.name} is there twice")
-            machine.streams[section.name] = _stream(section, machine.cluster_id)
+            machine.load_stream(_stream(section, machine.cluster_id), is_side=section.is_side)
             machine.compactions += [(section.id, run) for run in section.compactions]
             logs[section.id] = _log_state(section)
         elif isinstance(section, KeyRows):
@@ -265,6 +268,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
         machine.streams[name].keys.load(rows)
     machine.producers.load(next_producer_id, producers)
     _load_indexes(machine, indexes)
+    machine.forget_loose_sides()  # a run may have been done while the checkpoint was written
     return logs
 
 
@@ -286,6 +290,8 @@ def _check_names(
     strays = streams - machine.streams.keys()
     if strays:
         raise BadCheckpoint(f"keys or positions of {min(strays)}, which is no stream")
+    if not machine.needed_sides() <= machine.sides.keys():
+        raise BadCheckpoint("a link or a transaction lacks its side stream")
     names = [row.name for row in producers if row.name is not None]
     if len(set(names)) < len(names):
         raise BadCheckpoint("two producers have one name")
@@ -345,7 +351,7 @@ def _is_of(row: StreamRow, state: LogState) -> bool:
     return files_match(state, row.compactions, row.segments, offsets)
 
 
-def _stream_row(stream: Stream, runs: list[CompactedRun]) -> StreamRow:
+def _stream_row(stream: Stream, runs: list[CompactedRun], *, is_side: bool) -> StreamRow:
     return StreamRow(
         stream.id,
         stream.name,
@@ -361,6 +367,8 @@ def _stream_row(stream: Stream, runs: list[CompactedRun]) -> StreamRow:
         compactions=runs,
         first_config=stream.first_config,
         epochs=stream.epochs,
+        links=stream.links.copy(),
+        is_side=is_side,
     )
 
 
@@ -375,7 +383,7 @@ def _stream(row: StreamRow, cluster_id: str | None) -> Stream:
     stream.cleaned_until = row.cleaned_until
     stream.cleanings = row.cleanings.copy()
     stream.first_config = row.first_config
-    stream.epochs = row.epochs
+    stream.epochs, stream.links = row.epochs, row.links.copy()
     return stream
 
 

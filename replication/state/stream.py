@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import NamedTuple
 
 from ...storage.batches.batch import CHAIN_START, Batch
 from ...storage.log.log import LogConfig
+from ...storage.numbers import Number
 from ..epochs import Epochs
 from ..errors import (
     ConditionFailed,
@@ -33,6 +35,16 @@ CLEANINGS_MAX = 64
 SEGMENT_BYTES_MAX = LogConfig().segment_bytes_max
 
 
+class Link(NamedTuple):
+    """A segment that has only a link: its records are still in a side stream."""
+
+    base_offset: Number
+    end_offset: Number
+    side: Number
+    size_bytes: Number
+    """Size of the batches in the side."""
+
+
 class Stream:
     def __init__(
         self, stream_id: int, name: str, config: StreamConfig, cluster_id: str | None = None
@@ -51,6 +63,8 @@ class Stream:
         self.chain = CHAIN_START
         self.epochs = Epochs()
         self.segments = Segments()
+        self.links: list[Link] = []
+        """The links that are not settled, ascending."""
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
         self.cleanings: list[tuple[int, int]] = []
@@ -184,6 +198,21 @@ class Stream:
         return max(old, default=0)
 
     @property
+    def size_bytes(self) -> int:
+        """Size of all batches, also those behind links."""
+        return self.segments.size_bytes + sum(link.size_bytes for link in self.links)
+
+    @property
+    def settled_until(self) -> int:
+        """Offset below which there is no link."""
+        return self.links[0].base_offset if self.links else self.next_offset
+
+    @property
+    def is_link_due(self) -> bool:
+        """True while a commit has noted a link, and is about to append its batch."""
+        return bool(self.links) and self.links[-1].base_offset == self.next_offset
+
+    @property
     def oldest_offset(self) -> int:
         """Offset of the oldest record; after compaction, reads may begin below it."""
         return self.segments.first_record(self.log_start_offset)
@@ -222,7 +251,7 @@ def describe(stream: Stream) -> StreamInfo:
         dict(stream.config),
         stream.oldest_offset,
         stream.next_offset,
-        stream.segments.size_bytes,
+        stream.size_bytes,
         len(stream.segments),
         stream.last_timestamp,
     )

@@ -21,6 +21,8 @@ CODEC_NONE: Final = 0
 CODEC_ZSTD: Final = 1
 CODEC_LZ4: Final = 2
 CODEC_KAFKA: Final = 8
+CODEC_LINK: Final = 9
+"""A body that says where the records are, and does not unpack (`link.py`)."""
 CODECS: Final = MappingProxyType({"none": CODEC_NONE, "zstd": CODEC_ZSTD, "lz4": CODEC_LZ4})
 """The codecs of native bodies, by the names that settings use."""
 
@@ -33,9 +35,8 @@ _GAIN: Final = 16
 
 def codec_name(codec: int) -> str:
     """Return the name of `codec`, a number as text if this version does not know it."""
-    if codec == CODEC_KAFKA:
-        return "kafka"
-    return next((name for name, known in CODECS.items() if known == codec), str(codec))
+    codecs = {**CODECS, "kafka": CODEC_KAFKA, "link": CODEC_LINK}
+    return next((name for name, known in codecs.items() if known == codec), str(codec))
 
 
 def pack(codec: int, body: bytes) -> tuple[int, bytes]:

@@ -19,6 +19,7 @@ from contextlib import contextmanager
 from typing import ClassVar, Self
 
 from ..batches.batch import CHAIN_START, Batch, build_batch
+from ..batches.link import is_link
 from ..batches.record import Record, StoredRecord, encode_records
 from ..errors import BadCopy, DamagedBatch, OffsetOutOfRange, Poisoned
 from ..filesystem import OS_FILES, FileSystem
@@ -210,9 +211,9 @@ class Log:
         """Return whole batches from the one that holds `offset`; none at the log end.
 
         Returns at least one batch, and more while all together stay within `bytes_max`. The read
-        crosses segments, but enters none that begins at or after `end`. It reads, and pins in
-        memory, little more than it returns. With `below_start` it may begin at `first_offset`.
-        Raises OffsetOutOfRange, and DamagedBatch where a batch is not what was written.
+        crosses segments, but enters none that begins at or after `end`, and ends with a link. It
+        reads, and pins in memory, little more than it returns. With `below_start` it may begin at
+        `first_offset`. Raises OffsetOutOfRange, DamagedBatch where a batch is not what was written.
         """
         self._check()
         start = self.first_offset if below_start else self.log_start_offset
@@ -225,7 +226,7 @@ class Log:
             segment = self._segments.holding(offset)
             batches = segment.read(offset, room, at_least_one=not found)
             found += batches
-            if not batches or batches[-1].next_offset < segment.next_offset:
+            if not batches or batches[-1].next_offset < segment.next_offset or is_link(batches[-1]):
                 break
             offset = segment.next_offset
             room -= sum(batch.size for batch in batches)

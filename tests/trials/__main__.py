@@ -51,6 +51,7 @@ LOADS = {
     "neighbour": Load("loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
     "kafka-clients": Load("kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-speed": Load("kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
+    "kafka-transactions": Load("kafka.transactions", "--rounds 1 --megabytes 6 --small 5"),
     "demo": Load("drills.demo", "--kills 1 --lines-per-s 2000"),
     "failovers": Load("drills.failovers", "--kills 1"),
     "applications": Load("drills.applications", "--kills 2 --program-every-s 1"),

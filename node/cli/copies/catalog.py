@@ -14,9 +14,9 @@ Several clusters may keep theirs in one location. They share no file, and none r
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import UTC, datetime
-from itertools import pairwise
+from itertools import chain, pairwise
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -26,11 +26,14 @@ from msgspec import Meta
 from ....replication.state.machine import StateMachine
 from ....replication.state.recent import Recent
 from ....replication.state.sections import restore
+from ....storage.batches.batch import Batch
+from ....storage.batches.link import is_link, resolved, source_of
 from ....storage.errors import StorageError
 from ....storage.folder import checkpoint
 from ....storage.log.state import LogState
 from ....storage.numbers import Number
 from ....storage.segments.names import SegmentName, parse_stem, stem
+from ....storage.segments.store import parse_all
 from .location import BackupLocation
 
 _NAME = re.compile(r"(.+)\.([0-9a-f]{32})", re.ASCII)
@@ -105,6 +108,21 @@ def read_checked(location: BackupLocation, name: str) -> bytes:
     if match is None or digest(data) != match[2]:
         raise BadBackup(f"{location.url}/{name} is damaged: its checksum does not match")
     return data
+
+
+def with_links_resolved(
+    location: BackupLocation, backup: Backup, batches: Iterable[Batch]
+) -> Iterator[Batch]:
+    """Yield the batches, and in the place of a link those of its side. Raises StorageError."""
+    for batch in batches:
+        if not is_link(batch):
+            yield batch
+            continue
+        side, start = source_of(batch)
+        pieces = sorted((piece, name) for name in backup.pieces if (piece := Piece.parse(name)))
+        names = [name for piece, name in pieces if piece[:2] == (side, SegmentName(start, 0))]
+        parts = (parse_all(read_checked(location, name))[0] for name in names)
+        yield from resolved(batch, chain.from_iterable(parts))
 
 
 def write_named(location: BackupLocation, label: str, data: bytes) -> str:

@@ -19,8 +19,19 @@ from ....replication.state.dedupe import body_digest, kafka_digest
 from ....replication.state.machine import StateMachine
 from ....storage.batches.batch import NO_PRODUCER, Batch
 from ....storage.batches.codec import CODEC_KAFKA
+from ....storage.batches.link import is_link
 from ....storage.segments.store import parse_all
-from .catalog import Backup, BadBackup, Piece, load, names_in, read_checked, state_of, time_text
+from .catalog import (
+    Backup,
+    BadBackup,
+    Piece,
+    load,
+    names_in,
+    read_checked,
+    state_of,
+    time_text,
+    with_links_resolved,
+)
 from .location import BackupLocation
 
 
@@ -74,27 +85,47 @@ class PointInTimeRestore:
         """Names of the streams that may end too early."""
         self._location = location
         self._backup = backup
+        self._later = later
         self._point = point
         self._then = state_of(location, later).machine
         self._names = {stream.id: name for name, stream in self._then.streams.items()}
         new = set(later.pieces) - set(backup.pieces)
         parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
-        # What compaction made begins anew: the records that it replaced are not known any more.
-        self._pieces = sorted(each for each in parsed if not each[0].segment.generation)
+        self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
-    def _batches(self) -> Iterator[tuple[int, Batch]]:
-        """Yield the later backup's batches from after the earlier one, stream by stream."""
+    def _has_appends(self, piece: Piece) -> bool:
+        """Return whether the piece is of no side stream, and has its segment's every record."""
+        if piece.stream not in self._names:
+            return False
+        # What compaction made begins anew: the records that it replaced are not known any more.
+        # A settled link has a generation too, but lacks nothing.
+        base_offset, generation = piece.segment
+        row = self._then.streams[self._names[piece.stream]].segments.row_at(base_offset)
+        is_dense = row is not None and row.count == row.end_offset - base_offset
+        return not generation or (is_dense and row is not None and row.name == piece.segment)
+
+    def _batches(self) -> Iterator[tuple[int, Batch, bool]]:
+        """Yield the later backup's batches from after the earlier one, stream by stream.
+
+        With each comes whether it may have come through a link, and so has another chain.
+        """
         for piece, name in self._pieces:
-            for batch in parse_all(read_checked(self._location, name))[0]:
-                if batch.index > self._backup.index:
-                    yield piece.stream, batch
+            is_settled = piece.segment.generation > 0
+            start = self._then.streams[self._names[piece.stream]].log_start_offset
+            for stored in parse_all(read_checked(self._location, name))[0]:
+                # Compaction merges other batches than Kafka's; a trimmed link has lost its side.
+                is_merged = is_settled and stored.codec != CODEC_KAFKA
+                is_lost = is_link(stored) and stored.next_offset <= start
+                if stored.index > self._backup.index and not (is_merged or is_lost):
+                    for batch in with_links_resolved(self._location, self._later, [stored]):
+                        yield piece.stream, batch, is_settled or is_link(stored)
 
     def _end(self) -> int | None:
         """Return the Raft index of the first entry that is not wanted; None if all are."""
         return min(
             (
                 batch.index
-                for stream, batch in self._batches()
+                for stream, batch, _ in self._batches()
                 if self._point.is_before(self._names[stream], batch)
             ),
             default=None,
@@ -115,15 +146,19 @@ class PointInTimeRestore:
         unwanted: dict[int, int] = {}
         """First unwanted offset by stream number."""
         last = (machine.applied_index, machine.applied_term)
-        for number, batch in self._batches():
+        rechained: set[int] = set()
+        for number, batch, is_linked in self._batches():
             if end is not None and batch.index >= end:
                 unwanted.setdefault(number, batch.base_offset)
                 continue
             if number not in ids:
                 ids[number] = self._created(machine, number, batch)
             stream = machine.streams[ids[number]]
-            if (stream.next_offset, stream.chain) != (batch.base_offset, batch.chain):
+            is_chained = number in rechained or stream.chain == batch.chain
+            if stream.next_offset != batch.base_offset or not is_chained:
                 continue
+            if is_linked:
+                rechained.add(number)
             key = keys.get((number, batch.base_offset))
             command = _append(batch, stream.name, key)
             appended = machine.write(stream, command, batch.index, batch.term)

@@ -22,7 +22,7 @@ from ....storage.batches.record import StoredRecord
 from ....storage.errors import StorageError
 from ....storage.segments.store import parse_all
 from ..output import ByteBar
-from .catalog import Backup, State, digest
+from .catalog import Backup, State, digest, with_links_resolved
 from .location import BackupLocation
 from .restoring import contents
 
@@ -225,8 +225,9 @@ class StreamReturn:
         end = self._below.get(stream.name, stream.next_offset)
         logs = {stream.id: self._state.logs[stream.id]}
         for _, _, data in contents(self._location, self._backup, logs, self._bar, {}):
-            for batch in parse_all(data)[0]:
-                if batch.next_offset > stream.log_start_offset and batch.base_offset < end:
+            kept = (b for b in parse_all(data)[0] if b.next_offset > stream.log_start_offset)
+            for batch in with_links_resolved(self._location, self._backup, kept):
+                if batch.base_offset < end:
                     for record in batch.records():
                         if stream.log_start_offset <= record.offset < end:
                             yield record

@@ -188,7 +188,8 @@ class Checks:
     def _note(
         self, index: int, command: memoryview, results: list[Any], machine: StateMachine
     ) -> None:
-        for sent, result in zip(decode_commands(command), results, strict=True):
+        for sent, outcome in zip(decode_commands(command), results, strict=True):
+            result = self.groups.kafka.split(sent, outcome)
             tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
                 self.violate("a command before its feature level", f"{sent!r} at {index}")

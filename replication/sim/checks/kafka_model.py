@@ -3,19 +3,21 @@
 Like `group_model.py`, which feeds it, it has the rules in their plainest form:
 
 - A member's commit counts only if the newest roster has the member and its generation.
-- A commit writes each batch and offset that was accepted since the last end, once and in order.
+- A commit writes each batch and offset that was accepted since the last end, once and in order,
+  whether it was in memory or in a side stream.
 - No transaction is committed while a part is refused, after its timeout, or after a restore.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from ...errors import StaleMember
 from ...state.commands import (
     AppendBatch,
+    Command,
     CommitOffset,
     EndTransaction,
     HoldBatch,
@@ -40,6 +42,30 @@ class Open:
     refused: set[Part] = field(default_factory=set)
 
 
+def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
+    """Return a commit's receipt with one part for each batch: a side stream has one for all.
+
+    `sent` has each batch's stream and count. The result has no parts if the records differ.
+    """
+    places = {
+        name: [
+            (each, offset)
+            for each in result.appends
+            if each.stream == name
+            for offset in range(each.first_offset, each.last_offset + 1)
+        ]
+        for name in {each.stream for each in result.appends}
+    }
+    parts = []
+    for name, count in sent:
+        taken, places[name] = places.get(name, [])[:count], places.get(name, [])[count:]
+        if len(taken) == count:
+            whole, first = taken[0]
+            parts.append(replace(whole, first_offset=first, last_offset=taken[-1][1], count=count))
+    is_whole = len(parts) == len(sent) and not any(places.values())
+    return replace(result, appends=parts if is_whole else [])
+
+
 class KafkaModel:
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
@@ -54,6 +80,13 @@ class KafkaModel:
     def _is_stale(self, commit: CommitOffset) -> bool:
         by, (generation, members) = commit.committer, self._rosters.get(commit.group, (0, set()))
         return by is not None and (by.member not in members or by.generation != generation)
+
+    def split(self, command: Command, result: Any) -> Any:
+        """Return the result of a command that is to be `applied`; a commit's `by_batch`."""
+        if not isinstance(command, EndTransaction) or not isinstance(result, TransactionReceipt):
+            return result
+        held = self._open.get(command.producer, Open(0))
+        return by_batch(result, [(each.stream, each.count) for each in held.appends.values()])
 
     def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
         """Note a command; return the transaction that it wrote, if any."""

@@ -1,7 +1,8 @@
 """A transactional Kafka producer at feature level 6: it sends its parts one by one, to any leader.
 
 It commits an offset with them as a member of a group that rebalances now and then. It also has
-parts refused, goes silent beyond its timeout, and aborts.
+parts refused, goes silent beyond its timeout, and aborts. Most of its transactions are large
+by the simulator's measure, and some also write to streams that are compacted, trimmed or deleted.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from random import Random
 from typing import Any, TypeAlias
 
 from ....storage.batches.codec import CODEC_KAFKA
+from ....storage.batches.record import Record
 from ...errors import TransactionEnded
 from ...rosters import Committer, MemberRow, Roster
 from ...state.commands import (
@@ -27,11 +29,21 @@ from ...state.commands import (
 )
 from ...types import TransactionReceipt
 from ..checks.history import History, Operation, Outcome
-from ..checks.kafka_model import TRANSACTION_MS
+from ..checks.kafka_model import TRANSACTION_MS, by_batch
 from ..cluster import Cluster
 from ..world.node import SimNode
-from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, Then, batch_of, is_decided
-from .kafka_bodies import knows_kafka
+from .callers import (
+    AGAIN_SHARE,
+    KEYED_STREAM,
+    PASSING_STREAMS,
+    SHARED_STREAMS,
+    Caller,
+    Then,
+    batch_of,
+    is_decided,
+)
+from .kafka_bodies import kafka_body, knows_kafka
+from .keyed_appenders import KEY_LASTS_S, KEYS
 from .transactors import transactional_operation
 
 GROUP = "copiers"
@@ -50,6 +62,8 @@ class Copier(Caller):
         self._sequences = Counter[str]()
         self._generation = 0
         self._operations: list[Operation] = []
+        self._sent: list[Operation] = []
+        """The transaction's appends: those of the history, then those to other streams."""
 
     def begin(self) -> None:
         if knows_kafka(self.world.leader(), 6):
@@ -90,9 +104,11 @@ class Copier(Caller):
         rng, holder = self.rng, self._holder
         self._operations = [
             transactional_operation(self.world, rng, self._history)
-            for _ in range(rng.choice((1, 2, 3)))
+            for _ in range(rng.choice((1, 2, 3, 6, 12)))
         ]
-        steps = list(map(self._batch, self._operations))
+        others = [self._keyed_operation() for _ in range(rng.choice((0, 0, 4)))]
+        self._sent = [*self._operations, *others]
+        steps = list(map(self._batch, self._sent))
         member = Committer(f"member-{self._generation // 2}", None, self._generation)
         offset, stream = len(self._history.operations), rng.choice(SHARED_STREAMS)
         commit = CommitOffset(GROUP, stream, offset, None, 0, may_be_ahead=True, committer=member)
@@ -104,6 +120,15 @@ class Copier(Caller):
             steps.insert(rng.randrange(len(steps) + 1), refusal)
         steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader logs it
         self.later(rng.expovariate(1 / self.world.mode.think_s), partial(self._step, steps, None))
+
+    def _keyed_operation(self) -> Operation:
+        """Return an append that the history does not follow, as its records may be removed."""
+        rng, now = self.rng, self.world.scheduler.now
+        values = [rng.randbytes(60) for _ in range(2)]
+        keys = [b"key %d" % (int(now / KEY_LASTS_S) + rng.randrange(KEYS)) for _ in values]
+        body = kafka_body([*map(Record, values, keys, ({}, {}), (1, 1))])
+        stream = rng.choice((KEYED_STREAM, KEYED_STREAM, *PASSING_STREAMS))
+        return Operation(-1, stream, values, body, now)
 
     def _batch(self, operation: Operation) -> Make:
         holder, sequence = self._holder, self._sequences[operation.stream]
@@ -123,7 +148,9 @@ class Copier(Caller):
 
     def _committed(self, outcome: Any) -> None:
         if isinstance(outcome, TransactionReceipt):
-            for operation, receipt in zip(self._operations, outcome.appends, strict=True):
+            sent = [(each.stream, len(each.values)) for each in self._sent]
+            receipts = by_batch(outcome, sent).appends
+            for operation, receipt in zip(self._operations, receipts, strict=False):
                 operation.receipt = receipt
                 self.world.checks.acknowledged(receipt)
         if isinstance(outcome, TransactionReceipt | None):

@@ -3,6 +3,9 @@
 The first part opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
 of all parts, so no reader sees a part of one, and an aborted one leaves nothing in a stream.
 
+A transaction keeps `MEMORY_BYTES` here. Beyond that, the batches of its largest partitions go to
+side streams (`sides/side_work.py`), and so do all later ones of those partitions.
+
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
 be committed, named a stream that was deleted, or a leader held it in memory below feature level 6.
 Its producer must abort it.
@@ -11,9 +14,10 @@ Its producer must abort it.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Mapping
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import TypeAlias
 
-import msgspec
 from msgspec.structs import replace
 
 from ...errors import (
@@ -29,7 +33,6 @@ from ...levels import NEWEST_LEVEL
 from ...limits import LIMITS, refusal
 from ..commands import (
     AppendBatch,
-    CommitOffset,
     EndTransaction,
     HoldBatch,
     HoldOffsets,
@@ -38,38 +41,25 @@ from ..commands import (
     Transact,
 )
 from ..dedupe import Appended
-from ..producers import KAFKA_SEQUENCES, ProducerTable, TransactionState
-from ..settings import APPEND_BYTES
+from ..producers import ProducerTable, TransactionState
 from ..stream import Stream
+from .parts import PART_BYTES, Aside, Commit, Held, joined, overtakes, size_of
 from .rosters import RosterTable
 
-PART_BYTES = 256
-"""Overhead counted for each part, so that many small ones are bounded too."""
+MEMORY_BYTES = 4 << 20
+"""Size of a transaction beyond which batches go to side streams."""
+HELD_BYTES_MAX = 8 << 20
+"""Limit of a transaction in memory, where its offsets have to stay."""
+SIDE_RECORDS_MAX = 2**31
+"""Limit of a side stream's records; a batch counts them in 32 bits."""
 REFUSED_MAX = 1_000
 """Limit of a transaction's refused parts that may be sent again; with more it fails."""
 TIMEOUT_MS = 60_000
 """Transaction timeout of a producer that registered below feature level 6."""
 
 
-class Held(msgspec.Struct, array_like=True, tag=31):
-    """An open transaction; also a section of the checkpoint, from feature level 6 on."""
-
-    producer_id: int
-    ends_at: int
-    """Log time at which it is lost."""
-    size: int = 0
-    appends: list[AppendBatch] = []
-    commits: list[CommitOffset] = []
-    refused: list[Part] = []
-    """Parts that were refused and not sent again yet; it is not committed without them."""
-    failure: tuple[int, str] | None = None
-    """Kafka's error code and text for a part that will not come again; later parts get it too."""
-
-
-def overtakes(refused: Iterable[Part], stream: str, sequence: int) -> bool:
-    """Return whether an earlier batch of the stream is among the refused parts."""
-    firsts = (at for name, at in refused if name == stream and isinstance(at, int))
-    return any(0 < (sequence - at) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2 for at in firsts)
+WriteAside: TypeAlias = Callable[[int | None, AppendBatch, int, int], int]
+"""Appends to the side with this id, or to a new one, at a Raft index and term; returns the id."""
 
 
 class HeldTable:
@@ -78,24 +68,21 @@ class HeldTable:
         streams: Mapping[str, Stream],
         producers: ProducerTable,
         rosters: RosterTable,
-        append_bytes_max: Callable[[], int],
+        write_aside: WriteAside,
+        on_sides_dropped: Callable[[], None],
     ) -> None:
         self._streams = streams
         self._producers = producers
         self._rosters = rosters
-        self._append_bytes_max = append_bytes_max
+        self._write_aside = write_aside
+        self._on_sides_dropped = on_sides_dropped
         self.by_producer: dict[int, Held] = {}
         self.size = 0
-        """Bytes of all open transactions."""
+        """Bytes of all open transactions in memory."""
         self.due_at = math.inf
         """Log time before which no transaction times out."""
 
     # ---- queries
-
-    @property
-    def bytes_max(self) -> int:
-        """Limit of one transaction, which rises with that of an append."""
-        return LIMITS["kafka_transaction"].most + self._append_bytes_max() - APPEND_BYTES
 
     def is_lost(self, holder: tuple[int, int]) -> bool:
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
@@ -104,6 +91,20 @@ class HeldTable:
     def appends_of(self, producer_id: int) -> list[AppendBatch]:
         held = self.by_producer.get(producer_id)
         return held.appends if held is not None else []
+
+    def asides_of(self, producer_id: int) -> Mapping[str, Aside]:
+        held = self.by_producer.get(producer_id)
+        return held.asides if held is not None else {}
+
+    def side_ids(self) -> set[int]:
+        return {each.side for held in self.by_producer.values() for each in held.asides.values()}
+
+    def goes_aside(self, producer_id: int, append: AppendBatch) -> bool:
+        """Return whether holding the batch writes to a side stream, and so takes no memory."""
+        held = self.by_producer.get(producer_id)
+        if held is not None and append.stream in held.asides:
+            return True
+        return (held.size if held else 0) + size_of(append) > MEMORY_BYTES
 
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
@@ -138,14 +139,48 @@ class HeldTable:
             if known and overtakes(known.refused, append.stream, command.sequence):
                 return OutOfOrderSequence("a batch before it has to come again")
             refused = stream.refusal_of(append, stream.next_offset)
-            held = refused or self._take(holder, PART_BYTES + len(append.body), now)
-            if isinstance(held, Refused):
-                return held
-            held.appends.append(append)
+            refused = refused or self._keep(holder, append, index, term, now)
+            if refused is not None:
+                return refused
             sent = Appended(-1, append.count, 0, term, index, append.digest, now, holder[1])
             self._producers.remember(stamp, stream.id, sent, now)
         self._redeem(holder[0], {(append.stream, command.sequence)})
         return None
+
+    def _keep(
+        self, holder: tuple[int, int], append: AppendBatch, index: int, term: int, now: int
+    ) -> Refused | None:
+        """Add a batch to its transaction, in memory or in a side stream."""
+        aside = self.asides_of(holder[0]).get(append.stream)
+        if append.count + (aside.summary.count if aside else 0) > SIDE_RECORDS_MAX:
+            return _too_large("records in one partition", SIDE_RECORDS_MAX)
+        goes_aside = self.goes_aside(holder[0], append)
+        held = self._take(holder, size_of(append), now, goes_aside=goes_aside)
+        if isinstance(held, Refused):
+            return held
+        if aside is not None:
+            self._put_aside(held, append, index, term)
+            return None
+        held.appends.append(append)
+        while held.size > MEMORY_BYTES and held.appends:
+            sizes = Counter[str]()
+            for each in held.appends:
+                sizes[each.stream] += size_of(each)
+            ((largest, _),) = sizes.most_common(1)
+            for each in held.appends:
+                if each.stream == largest:
+                    self._put_aside(held, each, index, term)
+            held.appends = [each for each in held.appends if each.stream != largest]
+        return None
+
+    def _put_aside(self, held: Held, append: AppendBatch, index: int, term: int) -> None:
+        aside = held.asides.get(append.stream)
+        side = self._write_aside(aside.side if aside else None, append, index, term)
+        summary = joined(aside.summary, append) if aside else replace(append, body=b"")
+        held.asides[append.stream] = Aside(side, summary)
+        held.aside_bytes += size_of(append)
+        held.size -= size_of(append)
+        self.size -= size_of(append)
 
     def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
         """Hold all of the offsets or none.
@@ -200,17 +235,26 @@ class HeldTable:
             return TransactionEnded(held.failure[1], state=state.name, error=held.failure[0])
         return None
 
-    def _take(self, holder: tuple[int, int], size: int, now: int, spare: int = 0) -> Held | Refused:
+    def _take(
+        self,
+        holder: tuple[int, int],
+        size: int,
+        now: int,
+        *,
+        spare: int = 0,
+        goes_aside: bool = False,
+    ) -> Held | Refused:
         """Return the transaction with room for `size` more bytes; open it if need be."""
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
         held = self.by_producer[holder[0]] if is_open else None
-        total, most = size + (held.size if held else 0), self.bytes_max
-        if total > most:
-            # Told that a batch is too large, some clients would send it again in parts.
-            detail = f"a transaction of {total} bytes; at most {most} are kept"
-            return LimitReached(detail, limit="kafka_transaction", limit_count=most)
-        if (refused := self.refusal_of_room(size - spare)) is not None:
-            return refused
+        in_memory, most = size + (held.size if held else 0), LIMITS["kafka_transaction"].most
+        if in_memory + (held.aside_bytes if held else 0) > most:
+            return _too_large("bytes", most)
+        if not goes_aside:
+            if in_memory > HELD_BYTES_MAX:
+                return _too_large("bytes with its offsets in memory", HELD_BYTES_MAX)
+            if (refused := self.refusal_of_room(size - spare)) is not None:
+                return refused
         held = held or self._open(holder, now)
         if size:
             self._producers[holder[0]].has_parts = True
@@ -233,7 +277,7 @@ class HeldTable:
 
     # ---- ends
 
-    def end(self, command: EndTransaction, index: int, now: int) -> Transact | Refused | None:
+    def end(self, command: EndTransaction, index: int, now: int) -> Commit | Refused | None:
         """End the transaction, and return the command that is to write it, if any."""
         holder = command.producer
         state = self._producers.transaction(holder)
@@ -258,9 +302,11 @@ class HeldTable:
             detail = "a part of it was refused, and did not come again"
             return TransactionEnded(detail, state=state.name)
         at = command.timestamp
-        appends = [replace(each, timestamp=at) for each in held.appends]
+        summaries = [each.summary for each in held.asides.values()]
+        appends = [replace(each, timestamp=at) for each in (*held.appends, *summaries)]
         commits = [replace(each, timestamp=at) for each in held.commits]
-        return Transact(appends, commits, None, b"", at, producer=holder)
+        sides = {name: each.side for name, each in held.asides.items()}
+        return Commit(Transact(appends, commits, None, b"", at, producer=holder), sides)
 
     def expire(self, now: int) -> None:
         """Drop the transactions whose time is over at log time `now`."""
@@ -272,7 +318,7 @@ class HeldTable:
         """Lose the transactions that name a deleted stream, whose sequences went with it."""
         for held in list(self.by_producer.values()):
             named = {each.stream for each in held.appends} | {each.stream for each in held.commits}
-            if not all(name in self._streams for name in named):
+            if not all(name in self._streams for name in (*named, *held.asides)):
                 self.drop(held.producer_id)
 
     def lose_all(self) -> None:
@@ -283,13 +329,15 @@ class HeldTable:
     def drop(self, producer_id: int) -> Held | None:
         held = self.by_producer.pop(producer_id, None)
         self.size -= held.size if held is not None else 0
+        if held is not None and held.asides:
+            self._on_sides_dropped()
         return held
 
     # ---- the checkpoint
 
     def dump(self) -> list[Held]:
         return [
-            replace(each, appends=each.appends.copy(), commits=each.commits.copy())
+            replace(each, appends=[*each.appends], commits=[*each.commits], asides={**each.asides})
             for each in self.by_producer.values()
         ]
 
@@ -298,3 +346,9 @@ class HeldTable:
         self.by_producer[held.producer_id] = held
         self.size += held.size
         self.due_at = min(self.due_at, held.ends_at)
+
+
+def _too_large(things: str, most: int) -> LimitReached:
+    # Told that a batch is too large, some clients would send it again in parts.
+    detail = f"a transaction of more than {most} {things}"
+    return LimitReached(detail, limit="kafka_transaction", limit_count=most)

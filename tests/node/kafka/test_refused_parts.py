@@ -16,11 +16,20 @@ from kafka.errors import KafkaError
 
 from cute_logger.replication.errors import DiskFull, Throttled
 from cute_logger.replication.state.commands import HoldBatch, HoldOffsets, RefuseParts
+from cute_logger.replication.state.kafka import held
+from support.applied import lower
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
 TILL = {"transactional_id": "till"}
 INVALID_MAPPING, INVALID_RECORD = 49, 87
 MiB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction may have 4 MiB, and has a side stream before it gets there."""
+    lower(monkeypatch, "kafka_transaction", 4 * MiB)
+    monkeypatch.setattr(held, "MEMORY_BYTES", MiB)
 
 
 async def registered(end: KafkaEnd) -> dict[str, Any]:

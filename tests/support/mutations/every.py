@@ -10,6 +10,7 @@ from support.mutations import (  # noqa: F401
     groups,
     indexes,
     jobs,
+    links,
     log,
     members,
     restores,

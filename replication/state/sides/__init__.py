@@ -1,0 +1,1 @@
+"""Side streams and links, which hold large Kafka transactions."""

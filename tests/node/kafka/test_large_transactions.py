@@ -1,0 +1,232 @@
+"""A large transaction at a real node: every reader gets its records, linked or settled."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+
+from cute_logger.client import AsyncClient
+from cute_logger.replication.compaction import compactor
+from cute_logger.replication.state.commands import TrimStream
+from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.sides import side_work
+from support.command import cute_here
+from support.data_folders import flip
+
+from ..conftest import leading, node_config
+
+COUNT = 60
+LONG_AGO_MS = 1_700_000_000_000
+VALUES = [f"{number:04}" + 500 * "x" for number in range(COUNT)]
+ALL = ["before", "meanwhile", *VALUES, "behind"]
+
+
+class Shop:
+    """A node with the stream `orders`, a transactional producer, and the settling held back."""
+
+    def __init__(self, node: Any, producer: AIOKafkaProducer, settle: Callable[[], None]) -> None:
+        self.node, self.producer, self._settle = node, producer, settle
+        self.server = ("--server", node.config.http_url)
+
+    @property
+    def machine(self) -> Any:
+        return self.node.replica.reads._machine
+
+    async def send(self, topic: str = "orders", values: Sequence[str] = VALUES) -> None:
+        for number, value in enumerate(values):
+            key, stamp = b"k%d" % (number % 10), LONG_AGO_MS + number
+            sent = await self.producer.send(topic, value.encode(), key, timestamp_ms=stamp)
+        await sent
+
+    async def fill(self) -> None:
+        """Append `ALL`."""
+        await self.add("before")
+        async with self.producer.transaction():
+            await self.send()
+            await self.add("meanwhile")
+            assert await values_at(self.node) == ALL[:2]
+        await self.add("behind", LONG_AGO_MS + COUNT)
+        assert len(self.machine.streams["orders"].links) > 1
+
+    async def add(self, value: str, timestamp: int = 1) -> None:
+        records = {"records": [{"value": value, "timestamp": timestamp}]}
+        await self.node.call("POST", "/v1/streams/orders/records", status=200, json=records)
+
+    async def settle(self) -> None:
+        self._settle()
+        await self.node.until(lambda: not self.machine.sides)
+
+    async def side_file(self) -> Path:
+        """Return the first segment of the only side stream."""
+        (side_id,) = self.machine.sides
+        path = Path(self.node.config.data, f"streams/{side_id:010}/{0:020}.log")
+        await self.node.until(path.exists)
+        return path
+
+    async def cute(self, *words: str) -> str:
+        done = await cute_here(*words)
+        assert done.code == 0, done.stderr
+        return done.stdout.decode()
+
+
+@pytest.fixture
+async def shop(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
+    monkeypatch.setattr(held, "MEMORY_BYTES", 5_000)
+    monkeypatch.setattr(side_work, "SEGMENT_BYTES_MAX", 12_000)
+    monkeypatch.setattr(compactor, "AGAIN_S", 0.02)
+    due_link = compactor.due_link
+    monkeypatch.setattr(compactor, "due_link", lambda *_: None)
+    node = await start_node()
+    await node.create("orders")
+    at = ":".join(map(str, node.config.http))
+    options = {"transactional_id": "till", "max_batch_size": 2_000}
+    async with AIOKafkaProducer(bootstrap_servers=at, **options) as producer:
+        yield Shop(node, producer, lambda: monkeypatch.setattr(compactor, "due_link", due_link))
+
+
+async def values_at(node: Any, stream: str = "orders") -> list[str]:
+    async with AsyncClient([node.config.http_url]) as log:
+        return [record.value.decode() async for record in log.read_iter(stream)]
+
+
+async def offsets(node: Any, path: str = "records", **query: Any) -> list[int]:
+    found = await node.call("GET", f"/v1/streams/orders/{path}", status=200, params=query)
+    return [record["offset"] for record in found["records"]]
+
+
+@pytest.mark.parametrize("is_settled", [False, True])
+async def test_every_reader_gets_the_records(shop: Shop, is_settled: bool) -> None:
+    node = shop.node
+    await shop.fill()
+    if is_settled:
+        await shop.settle()
+    assert await values_at(node) == ALL
+    await node.restart()
+    assert await offsets(node) == [*range(COUNT + 3)]
+    assert await offsets(node, order="desc") == [*range(COUNT + 3)][::-1]
+    assert await offsets(node, offset=-30, limit=2) == [33, 34]
+    assert await offsets(node, timestamp=LONG_AGO_MS + 41, limit=1) == [43]
+    assert await offsets(node, key="k3") == [*range(5, 62, 10)]
+    index = {"kind": "btree", "on": "key"}
+    await node.call("PUT", "/v1/streams/orders/indexes/by-key", status=201, json=index)
+    await node.until(lambda: node.replica.indexes.of_stream("orders")[0].state == "ready")
+    assert await offsets(node, "search", index="by-key", eq="k3") == [*range(5, 62, 10)]
+    late = {"records": [{"value": "late"}], "if": {"unchanged": {"key": "k9", "since": 51}}}
+    refused = await node.refused(
+        "POST", "/v1/streams/orders/records", "condition_failed", json=late
+    )
+    assert refused["actual"] == 61
+    assert (await node.call("GET", "/v1/streams/orders", status=200))["bytes"] > 500 * COUNT
+    listed = await node.call("GET", "/v1/streams", status=200)
+    assert [each["name"] for each in listed["streams"] if each["name"][0] != "_"] == ["orders"]
+
+    async with AIOKafkaConsumer(bootstrap_servers=":".join(map(str, node.config.http))) as reader:
+        reader.assign([place := TopicPartition("orders", 0)])
+        reader.seek(place, 7)
+        fetched = [await reader.getone() for _ in ALL[7:]]
+    assert [(each.offset, each.value.decode()) for each in fetched] == [*enumerate(ALL)][7:]
+
+
+async def test_a_reader_that_waits_gets_a_link_that_no_file_has_yet(shop: Shop) -> None:
+    async with shop.producer.transaction():
+        await shop.send()
+        waiting = asyncio.create_task(offsets(shop.node, wait_ms=60_000, limit=1))
+        await shop.node.until(lambda: bool(shop.node.replica.reads._change_waiters))
+    assert await waiting == [0]
+
+
+async def test_a_trim_may_end_in_a_link(shop: Shop) -> None:
+    await shop.fill()
+    first_file = await shop.side_file()
+    await shop.node.replica.writes.trim("orders", 40, timeout_s=60)
+    assert await values_at(shop.node) == ALL[40:]
+    await shop.settle()
+    assert await values_at(shop.node) == ALL[40:]
+    await shop.add("last")
+    shop.node.replica.reads._engine.background.persistence.renew()
+    await shop.node.until(lambda: not first_file.parent.exists())
+
+
+async def test_settling_goes_on_when_a_run_is_trimmed_before_it_is_done(shop: Shop) -> None:
+    await shop.fill()
+    worker = shop.node.replica.reads._engine.background.compactor
+    propose = worker._propose
+
+    def with_trim(command: Any, *rest: Any) -> None:
+        worker._propose = propose
+        propose(command, *rest)
+        propose(TrimStream("orders", command.run.end_offset, 0), 0, lambda outcome: None)
+
+    worker._propose = with_trim
+    await shop.settle()
+    assert 2 < shop.machine.streams["orders"].log_start_offset < COUNT
+
+
+async def test_a_compacted_topic_is_compacted_once_its_links_are_settled(shop: Shop) -> None:
+    await shop.node.create("states", **{"cleanup.policy": "compact"})
+    async with shop.producer.transaction():
+        await shop.send("states")
+    assert await values_at(shop.node, "states") == VALUES
+    await shop.settle()
+    shop.node.replica.reads._engine.background.compactor._look_at = 0
+    await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == COUNT)
+    await shop.node.until(lambda: not shop.machine.compactions)
+    assert await values_at(shop.node, "states") == VALUES[-10:]
+
+
+async def test_damage_in_a_side_is_told_and_found(shop: Shop) -> None:
+    await shop.fill()
+    await shop.node.restart()
+    (side,) = shop.machine.sides.values()
+    flip(await shop.side_file(), 200)
+    problem = await shop.node.refused("GET", "/v1/streams/orders/records?offset=2", "not_ready")
+    assert "orders at offset 2 are damaged" in problem["detail"]
+    assert [each.stream for each in shop.node.replica.status.damaged(9)] == [side.name]
+
+
+@pytest.mark.parametrize("is_settled", [False, True])
+async def test_a_stopped_node_s_folder_has_the_records(shop: Shop, is_settled: bool) -> None:
+    await shop.fill()
+    if is_settled:
+        await shop.settle()
+    await shop.node.replica.stop()
+    data = shop.node.config.data
+    lines = (await shop.cute("log", "export", data, "--stream", "orders")).splitlines()
+    assert [json.loads(line)["value"] for line in lines] == ALL
+    await shop.cute("log", "verify", data)
+    assert ('"link"' in await shop.cute("log", "dump", data, "--json")) is not is_settled
+    await shop.node.recover()
+    await shop.node.lead()
+
+
+@pytest.mark.parametrize("is_settled", [False, True])
+async def test_backups_have_the_records(shop: Shop, is_settled: bool, tmp_path: Path) -> None:
+    url = str(tmp_path / "backups")
+    await shop.cute("backup", "create", url, *shop.server)
+    await shop.fill()
+    await shop.add("last")
+    if is_settled:
+        await shop.settle()
+    await shop.producer.begin_transaction()
+    await shop.send(values=["open" * 200] * 20)
+    await shop.cute("backup", "create", url, *shop.server)
+    await shop.producer.abort_transaction()
+    await shop.cute("backup", "verify", url)
+
+    wanted = {None: [*ALL, "last"], "orders:63": ALL, "orders:30": ALL[:2]}
+    for number, (until, values) in enumerate(wanted.items()):
+        config = node_config(tmp_path / f"restored-{number}")
+        place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
+        await shop.cute("backup", "restore", url, *place, *(("--until", until) if until else ()))
+        async with leading(config) as restored:
+            assert await values_at(restored) == values
+
+    await shop.node.call("DELETE", "/v1/streams/orders", status=204)
+    await shop.cute("backup", "restore-stream", url, "orders", *shop.server)
+    assert await values_at(shop.node) == [*ALL, "last"]

@@ -1,0 +1,178 @@
+"""Large Kafka transactions in the replicated state: side streams, links, and when a side goes."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from cute_logger.replication.calls.held import HeldTransactions
+from cute_logger.replication.compaction.schedule import pass_over
+from cute_logger.replication.compaction.settling import run_for
+from cute_logger.replication.engine.guards import Guard, Verdict, Watch
+from cute_logger.replication.errors import (
+    DiskFull,
+    InvalidRequest,
+    LimitReached,
+    Throttled,
+    TransactionEnded,
+)
+from cute_logger.replication.state.commands import (
+    AlterStream,
+    CompactStream,
+    DeleteStream,
+    EndTransaction,
+    HoldBatch,
+    Tick,
+    TrimStream,
+)
+from cute_logger.replication.state.kafka import held
+from cute_logger.replication.state.sides import side_work
+from cute_logger.storage.compaction.merge import Made
+from support.applied import lower
+from support.group_feed import GroupFeed, saved
+
+from .test_held import LARGE, TIMEOUT_MS, Till
+
+COUNT = len(LARGE)
+
+
+@pytest.fixture
+def till(monkeypatch: pytest.MonkeyPatch) -> Till:
+    """Its open transaction has three batches for `s` in a side of two segments, and one for `t`."""
+    monkeypatch.setattr(held, "MEMORY_BYTES", 3_000)
+    monkeypatch.setattr(side_work, "SEGMENT_BYTES_MAX", 5_000)
+    made = Till(GroupFeed())
+    assert made.send(0, stream="t") is None
+    assert [made.send(number * COUNT, *LARGE) for number in range(3)] == [None] * 3
+    return made
+
+
+def settle(till: Till, number: int = 0) -> Any:
+    stream = till.feed.machine.streams["s"]
+    link = stream.links[number]
+    made = Made(link.size_bytes, link.end_offset - link.base_offset, bytes(16), bytes(16))
+    return till.feed(CompactStream("s", stream.id, run_for(link, made), 0, 0))
+
+
+def test_only_the_largest_partition_leaves_memory(till: Till) -> None:
+    machine = till.feed.machine
+    assert [side.next_offset for side in machine.sides.values()] == [3 * COUNT]
+    assert [each.stream for each in machine.held.appends_of(till.holder[0])] == ["t"]
+    assert (machine.held.size < 300, till.written, [*machine.streams]) == (True, 0, ["s", "t"])
+
+
+def test_the_commit_links_each_segment_of_the_side(till: Till) -> None:
+    assert till.send(COUNT, *LARGE) is None, "a repeat"
+    till.feed.append(b"before")
+    assert [(each.stream, each.first_offset, each.count) for each in till.end().appends] == [
+        ("t", 0, 1),
+        ("s", 1, 3 * COUNT),
+    ]
+    assert till.feed.append(b"behind").first_offset == 1 + 3 * COUNT
+    stream = till.feed.machine.streams["s"]
+    assert [link[:2] for link in stream.links] == [(1, 81), (81, 121)]
+    assert [row.base_offset for row in stream.segments] == [0, 1, 81, 121]
+    assert stream.segments.size_bytes < 500 < 3 * 50 * COUNT < stream.size_bytes
+
+
+@pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "deletion", "restore"])
+def test_a_transaction_that_fails_leaves_no_side(till: Till, way: str) -> None:
+    feed = till.feed
+    (side_id,) = feed.machine.sides
+    {
+        "abort": lambda: till.end(commits=False),
+        "timeout": lambda: feed(Tick(feed.now + TIMEOUT_MS)),
+        "fence": lambda: Till(feed),
+        "refusal": lambda: till.refuse(is_final=True),
+        "deletion": lambda: feed(DeleteStream("s", 0)),
+        "restore": lambda: feed.machine.fork(feed.machine.applied_index + 1, 2, 0),
+    }[way]()
+    assert isinstance(till.end(), Exception)
+    assert (feed.machine.sides, side_id in feed.machine.deleted) == ({}, True)
+
+
+def test_the_commit_judges_the_side_by_the_settings_of_then(till: Till) -> None:
+    keyless = till.feed.batch(b"v", keyless=1)
+    assert till.feed(HoldBatch(till.holder, 3 * COUNT, keyless, 0)) is None
+    till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
+    assert isinstance(till.end(), InvalidRequest)
+    assert isinstance(till.end(), TransactionEnded)
+    assert (till.written, till.feed.machine.sides) == (0, {})
+
+
+def test_a_side_stays_until_this_node_has_settled_its_last_link(till: Till) -> None:
+    till.end()
+    machine = till.feed.machine
+    stream = machine.streams["s"]
+    size = stream.size_bytes - 2 * 112
+    assert [settle(till, 1), settle(till), settle(till)] == [False, True, True]
+    assert (stream.links, stream.size_bytes, stream.segments.count) == ([], size, 3 * COUNT)
+    machine.compacted(stream.id, lambda run: run.base_offset == 0)
+    assert machine.sides
+    machine.compacted(stream.id, lambda run: True)
+    assert not machine.sides
+
+
+def test_a_side_goes_with_the_last_record_that_links_to_it(till: Till) -> None:
+    till.end()
+    deleted = till.feed.copy()
+    till.feed(TrimStream("s", 3 * COUNT - 1, 0))
+    assert (len(till.feed.machine.streams["s"].links), len(till.feed.machine.sides)) == (1, 1)
+    till.feed(TrimStream("s", 3 * COUNT, 0))
+    deleted(DeleteStream("s", 0))
+    assert till.feed.machine.sides == deleted.machine.sides == {}
+
+
+def test_compaction_ends_at_the_first_link(till: Till) -> None:
+    """Else a tombstone could go whose older value is behind the link."""
+    till.feed.append(b"before")
+    till.end()
+    till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
+    stream = till.feed.machine.streams["s"]
+    assert pass_over(stream, 0).end_offset == 1
+    settle(till)
+    assert pass_over(stream, 0).end_offset == 81
+
+
+def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(till: Till) -> None:
+    machine = till.feed.machine
+    watch = Watch(machine.streams["s"], lambda record: False, 0)
+    guard = Guard(till.feed.batch(b"v"), [watch], machine, knows_all=lambda: True)
+    assert guard.judge(iter([(1, EndTransaction(till.holder, True, False, 0))])) is Verdict.WAIT
+    till.end()
+    assert guard.judge(iter(())) is Verdict.LOOK_AGAIN
+
+
+def test_a_checkpoint_has_sides_and_links(till: Till) -> None:
+    for step in (lambda: till.send(3 * COUNT), till.end):
+        before = saved(till.feed.machine)
+        till.feed = till.feed.copy()
+        assert saved(till.feed.machine) == before
+        assert not isinstance(step(), Exception)
+    stream = till.feed.machine.streams["s"]
+    assert (till.written, till.feed.copy().machine.streams["s"].links) == (121, stream.links)
+
+
+def test_what_is_aside_counts_towards_the_limit(till: Till, monkeypatch) -> None:
+    lower(monkeypatch, "kafka_transaction", 9_000)
+    assert isinstance(till.send(3 * COUNT, *LARGE), LimitReached)
+    monkeypatch.setattr(held, "SIDE_RECORDS_MAX", 3 * COUNT)
+    assert isinstance(till.send(3 * COUNT), LimitReached)
+
+
+def test_the_leader_bounds_the_sides_by_their_number_and_by_the_disk(
+    till: Till, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, feed = HeldTransactions(None, None), till.feed
+    disk = SimpleNamespace(room_bytes=1 << 20, capacity=SimpleNamespace(free_bytes=0))
+    calls.attach(SimpleNamespace(machine=feed.machine, background=disk))
+    more, another = feed.batch(b"v"), feed.batch(*2 * LARGE, stream="t")
+    lower(monkeypatch, "kafka_sides", 1)
+    assert calls._refusal_of_room(till.holder[0], more) is None
+    assert isinstance(calls._refusal_of_room(till.holder[0], another), LimitReached)
+    assert isinstance(calls._refusal_of_room(till.holder[0] + 1, another), Throttled)
+    disk.room_bytes = 1_000
+    assert isinstance(calls._refusal_of_room(till.holder[0], more), DiskFull)
+    assert calls._refusal_of_room(till.holder[0], feed.batch(b"v", stream="t")) is None

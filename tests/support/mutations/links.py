@@ -1,0 +1,68 @@
+"""What makes large Kafka transactions safe: side streams, links and their settling."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from cute_logger.replication.disk import stream_files
+from cute_logger.replication.state import recent, sections
+from cute_logger.replication.state.kafka.held import HeldTable
+from cute_logger.replication.state.segment_table import Segments
+from cute_logger.replication.state.sides.side_work import SideWork
+from cute_logger.replication.state.stream import Stream
+from support.mutations.registry import mutation
+
+
+@mutation("a commit links only the first segment of a side", "SideWork._link", "calm")
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = SideWork._link
+
+    def link(self: SideWork, side_id: int, *rest: Any) -> Any:
+        side = self.sides[side_id]
+        whole, side.segments = side.segments, Segments(side.segments.rows()[:1])
+        try:
+            return original(self, side_id, *rest)
+        finally:
+            side.segments = whole
+
+    patch.setattr(SideWork, "_link", link)
+
+
+@mutation("a reader gets a link from memory", "Recent.newest", "calm")
+def _(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(recent, "is_link", lambda batch: False)
+
+
+@mutation("every link leads to the beginning of its side", "StreamFiles._read_linked", "calm")
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = stream_files.source_of
+    patch.setattr(stream_files, "source_of", lambda link: (original(link)[0], 0))
+
+
+@mutation("compaction goes beyond a link", "Stream.settled_until", "calm", is_rare=True)
+def _(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(Stream, "settled_until", property(lambda self: self.next_offset))
+
+
+@mutation("a side goes before this node has settled it", "SideWork.needed_sides", "crashes")
+def _(patch: pytest.MonkeyPatch) -> None:
+    def needed(self: SideWork) -> set[int]:
+        linked = {link.side for stream in self.streams.values() for link in stream.links}
+        return self.held.side_ids() | linked
+
+    patch.setattr(SideWork, "needed_sides", needed)
+
+
+@mutation("links are not in the checkpoint", "sections._stream_row", "crashes")
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = sections._stream_row
+    patch.setattr(sections, "_stream_row", lambda *a, **k: replace(original(*a, **k), links=[]))
+
+
+@mutation("a checkpoint forgets a transaction's sides", "HeldTable.dump", "crashes", is_rare=True)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = HeldTable.dump
+    patch.setattr(HeldTable, "dump", lambda self: [replace(h, asides={}) for h in original(self)])
