@@ -33,7 +33,7 @@ SAMPLE = (
     "indexes are not in the checkpoint",
     "a silent worker keeps its records for ever",
     "the leader leaves out a record",
-    "a commit links only the first segment of a side",
+    "a reader gets a link from memory",
     "the write-ahead log is not fsynced",
     "the term is not written down",
     "producers are not in the checkpoint",

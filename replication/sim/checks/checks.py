@@ -163,7 +163,10 @@ class Checks:
         if machine.feature_level > self._nodes[node_id].level:
             text = f"{node_id} applies {index} at level {machine.feature_level}"
             self.violate("an older build is left behind", text)
-        outcome = repr((machine.feature_level, results)).encode()
+        self.groups.kafka.check_sides(node_id, machine)
+        links = [stream.links for stream in machine.streams.values() if stream.links]
+        sides = sorted(machine.held.side_ids())
+        outcome = repr((machine.feature_level, results, links, sides)).encode()
         digest = xxhash.xxh3_128_digest(bytes(command or b"") + outcome)
         if index <= len(self._applied):
             if self._applied[index - 1] != (term, digest):

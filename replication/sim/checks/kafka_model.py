@@ -6,6 +6,7 @@ Like `group_model.py`, which feeds it, it has the rules in their plainest form:
 - A commit writes each batch and offset that was accepted since the last end, once and in order,
   whether it was in memory or in a side stream.
 - No transaction is committed while a part is refused, after its timeout, or after a restore.
+- A node keeps a side stream until its own files have no link to it.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from ...state.commands import (
     RefuseParts,
     Transact,
 )
+from ...state.machine import StateMachine
 from ...types import TransactionReceipt
 
 KafkaCommand = PutGroup | HoldBatch | HoldOffsets | RefuseParts | EndTransaction
@@ -80,6 +82,12 @@ class KafkaModel:
     def _is_stale(self, commit: CommitOffset) -> bool:
         by, (generation, members) = commit.committer, self._rosters.get(commit.group, (0, set()))
         return by is not None and (by.member not in members or by.generation != generation)
+
+    def check_sides(self, node_id: str, machine: StateMachine) -> None:
+        linked = {link.side for stream in machine.streams.values() for link in stream.links}
+        linked |= {run.side for _, run in machine.compactions if run.side}
+        if not linked <= machine.sides.keys():
+            self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {linked}")
 
     def split(self, command: Command, result: Any) -> Any:
         """Return the result of a command that is to be `applied`; a commit's `by_batch`."""

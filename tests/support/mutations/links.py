@@ -62,7 +62,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sections, "_stream_row", lambda *a, **k: replace(original(*a, **k), links=[]))
 
 
-@mutation("a checkpoint forgets a transaction's sides", "HeldTable.dump", "crashes", is_rare=True)
+@mutation("a checkpoint forgets a transaction's sides", "HeldTable.dump", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
     original = HeldTable.dump
     patch.setattr(HeldTable, "dump", lambda self: [replace(h, asides={}) for h in original(self)])
