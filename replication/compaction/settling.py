@@ -78,4 +78,4 @@ class Move:
 def run_for(link: Link, made: Made) -> CompactedRun:
     """Return the run that puts the leader's segment in the link's place."""
     inputs = [SegmentName(link.base_offset, 0)]
-    return CompactedRun(inputs, link.end_offset, b"", *made, link.base_offset, link.side)
+    return CompactedRun(inputs, link.end_offset, b"", *made, link.base_offset, side=link.side)

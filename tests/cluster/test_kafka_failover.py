@@ -63,6 +63,26 @@ def test_confluent_kafka(cute_cluster: CuteCluster) -> None:
     assert (copies(cute_cluster), len(assigned)) == ([b"first", b"second"], 1)
 
 
+def test_a_large_transaction(cute_cluster: CuteCluster) -> None:
+    """The leader dies when the side stream has begun, and again right behind the commit."""
+    at = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}
+    producer = confluent_kafka.Producer(at | {"transactional.id": "till"})
+    values = [b"%03d" % number * 20_000 for number in range(120)]
+    producer.init_transactions()
+    producer.begin_transaction()
+    for number, value in enumerate(values):
+        producer.produce("copies", value)
+        if number == 90:
+            producer.flush()
+            fail_over(cute_cluster)
+    producer.flush()
+    assert copies(cute_cluster) == []
+    producer.commit_transaction()
+    fail_over(cute_cluster)
+    found = cute_cluster.client().read_iter("copies", consistency="linearizable")
+    assert [each.value for each in found] == values
+
+
 async def test_aiokafka(cute_cluster: CuteCluster) -> None:
     at = {"bootstrap_servers": await asyncio.to_thread(nodes_of, cute_cluster)}
     options = {"auto_offset_reset": "earliest", "enable_auto_commit": False}

@@ -59,6 +59,7 @@ class SideWork(StreamWork):
             self.sides[side_id] = Stream(side_id, f"{append.stream}#{side_id}", config)
             self.created.append(self.sides[side_id])
         self.write(self.sides[side_id], append, index, term)
+        self.changed.discard(self.sides[side_id].name)  # it may match a waiting reader's pattern
         return side_id
 
     def _link(self, side_id: int, summary: AppendBatch, index: int, term: int) -> Appended:
