@@ -4,18 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import sys
 import threading
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterator
 from contextlib import closing, suppress
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
 from .answers.indexes import SearchPage
+from .answers.log import LogPage
 from .answers.streams import Page
 from .errors import ClientUnusable, OutcomeUnknown
 from .record import Record
 
 T = TypeVar("T")
-P = TypeVar("P", bound=Page | SearchPage)
+P = TypeVar("P", bound=Page | SearchPage | LogPage)
 Ts = TypeVarTuple("Ts")
 
 ENDING_S = 3.0
@@ -135,7 +137,9 @@ class LoopThread:
             if not self._is_closed and self._thread is not None:
                 asyncio.run_coroutine_threadsafe(self._end(last), self._loop)
             self._is_closed = True
-        if self._thread is not None and not self.is_current:
+        # A `__del__` may get here while Python shuts down, when the thread runs no more: since
+        # 3.13 a join then waits for ever.
+        if self._thread is not None and not self.is_current and not sys.is_finalizing():
             self._thread.join()
 
     async def _end(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
@@ -231,7 +235,7 @@ def each_page(thread: LoopThread, pages: AsyncGenerator[P, None]) -> SyncIterato
 
 
 def each_record(
-    thread: LoopThread, pages: AsyncGenerator[Page, None] | AsyncGenerator[SearchPage, None]
+    thread: LoopThread, pages: AsyncGenerator[Page | SearchPage | LogPage, None]
 ) -> SyncIterator[Record]:
     taken: _Pages[Any] = _Pages(thread, pages)
 

@@ -1,7 +1,7 @@
 """The names that `cute_logger` and `cute_logger.client` export."""
 
 from .answers.cluster import ClusterInfo, LimitInfo, NodeInfo
-from .answers.conditions import NoMatch, Unchanged
+from .answers.conditions import NoMatch, NoMatchAny, Unchanged
 from .answers.groups import (
     CommitReceipt,
     GroupInfo,
@@ -14,8 +14,9 @@ from .answers.groups import (
     TxJob,
     TxReceipt,
 )
-from .answers.indexes import IndexInfo, SearchPage
+from .answers.indexes import IndexInfo, QueryResult, SearchPage
 from .answers.jobs import JobInfo
+from .answers.log import LogGap, LogPage
 from .answers.streams import Page, Receipt, StreamInfo
 from .answers.tokens import TokenInfo
 from .async_client import AsyncClient
@@ -98,11 +99,14 @@ __all__ = [
     "LeaseLost",
     "LimitInfo",
     "LimitReached",
+    "LogGap",
     "LogHandler",
+    "LogPage",
     "MembershipConflict",
     "MixedOutcome",
     "NoLeader",
     "NoMatch",
+    "NoMatchAny",
     "NodeInfo",
     "NotCaughtUp",
     "NotReady",
@@ -112,6 +116,7 @@ __all__ = [
     "Page",
     "ProducerExpired",
     "ProducerFenced",
+    "QueryResult",
     "Receipt",
     "Record",
     "RecordTooLarge",

@@ -84,6 +84,8 @@ class BatchReads:
                 if not await self._repaired(stream.id, damage, deadline):
                     raise self._unreadable(stream, offset, damage) from damage
 
+    from_files = _from_files
+
     def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
         offset = offset if damage.side else damage.offset  # a side has offsets of its own

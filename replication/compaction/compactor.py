@@ -255,7 +255,10 @@ class Compactor:
             for end in due_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
         plan = due_pass(streams, self._log_ms())
-        return plan and PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
+        if plan is None:
+            return None
+        plan = plan._replace(keeps_places=self._machine.feature_level >= 6)
+        return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
 
     def _due_link(self, now: float) -> LinkWork | None:
         if not self._machine.sides or now < self._settle_at:

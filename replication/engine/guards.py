@@ -1,4 +1,4 @@
-"""Conditions on a stream's records: none with a key, or a secondary index's value, from an offset.
+"""Conditions on a stream's records: none after an offset has a key, or matches a query.
 
 Apply cannot look such things up: it only touches memory, and a secondary index is each node's own.
 The leader can, and what it finds is final: an entry is committed only behind exactly the log that
@@ -40,7 +40,7 @@ class Verdict(Enum):
     WAIT = auto()
     """A command under way may break the condition, or may itself be refused."""
     LOOK_AGAIN = auto()
-    """The stream was replaced, or memory lacks some of the records applied since the check."""
+    """The stream or an index was replaced, or memory lacks records applied since the check."""
 
 
 class AppendCondition(NamedTuple):
@@ -58,6 +58,8 @@ class Watch:
         self, stream: Stream, accepts: Accepts, checked_to: int, part_index: int | None = None
     ) -> None:
         self.stream = stream
+        self.indexes = dict(stream.indexes)
+        """The definitions by which the condition was understood."""
         self.part_index = part_index
         """Number of the append within its transaction; None outside of one."""
         self._accepts = accepts
@@ -121,21 +123,26 @@ class Guard:
         for watch in self._watches:
             if self._machine.streams.get(watch.stream.name) is not watch.stream:
                 return Verdict.LOOK_AGAIN
+            if watch.indexes != watch.stream.indexes:
+                return Verdict.LOOK_AGAIN
             found = watch.follow(self._machine.recent)
             if isinstance(found, int):
                 return condition_failed(found, watch.part_index)
             if found is not Verdict.HOLDS:
                 return found
         for number, command in ahead:
-            if isinstance(command, EndTransaction):  # only files know what it links
-                linked = self._machine.held.asides_of(command.producer[0])
-                if any(watch.stream.name in linked for watch in self._watches):
-                    return Verdict.WAIT
-            for append in _appends_of(command, self._machine):
-                if any(watch.is_broken_by(append) for watch in self._watches):
-                    return Verdict.WAIT
+            if self._may_be_broken_by(command):
+                return Verdict.WAIT
             self.cleared = number
         return Verdict.HOLDS
+
+    def _may_be_broken_by(self, command: Command) -> bool:
+        if isinstance(command, EndTransaction):  # only files know what it links
+            linked = self._machine.held.asides_of(command.producer[0])
+            if any(watch.stream.name in linked for watch in self._watches):
+                return True
+        appends = _appends_of(command, self._machine)
+        return any(watch.is_broken_by(append) for append in appends for watch in self._watches)
 
 
 class UnlessRepeat:

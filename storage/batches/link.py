@@ -44,6 +44,7 @@ def in_place_of(link: Batch, batch: Batch, chain: bytes) -> Batch:
         index=link.index,
         chain=chain,
         codec=batch.codec,
+        number=link.number,
     )
 
 

@@ -18,6 +18,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.Record,
         client.Unchanged,
         client.NoMatch,
+        client.NoMatchAny,
         client.TxAppend,
         client.TxCommit,
         client.TxJob,
@@ -25,7 +26,10 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
     "Answers": (
         client.Receipt,
         client.Page,
+        client.LogPage,
+        client.LogGap,
         client.SearchPage,
+        client.QueryResult,
         client.StreamInfo,
         client.IndexInfo,
         client.GroupInfo,

@@ -133,6 +133,35 @@ async def test_every_reader_gets_the_records(shop: Shop, is_settled: bool) -> No
     assert [(each.offset, each.value.decode()) for each in fetched] == [*enumerate(ALL)][7:]
 
 
+@pytest.mark.parametrize("is_settled", [False, True])
+async def test_in_the_one_order_they_count_as_of_the_commit(shop: Shop, is_settled: bool) -> None:
+    node = shop.node
+    await node.create("other")
+    async with shop.producer.transaction():
+        await shop.send("other", ["small"])
+        await shop.send()
+        await node.append("other", "meanwhile")
+    await node.append("other", "behind")
+    if is_settled:
+        await shop.settle()
+
+    async def read(**query: Any) -> list[dict[str, Any]]:
+        params = {"streams": "o*"} | query
+        return (await node.call("GET", "/v1/log", status=200, params=params))["records"]
+
+    wanted = ["meanwhile", "small", *VALUES, "behind"]
+    for _ in ("from memory", "from files"):
+        records = await read()
+        assert [each["value"] for each in records] == wanted
+        (commit,) = {each["index"] for each in records[1:-1]}
+        assert [each["value"] for each in await read(order="desc")] == wanted[::-1]
+        assert [each["value"] for each in await read(after=commit - 1)] == wanted[1:]
+        assert [each["value"] for each in await read(after=commit)] == wanted[-1:]
+        async with AsyncClient([node.config.http_url]) as log:
+            assert [each.value.decode() for each in await log.read_log("o*")] == wanted
+        await node.restart()
+
+
 async def test_a_reader_that_waits_gets_a_link_that_no_file_has_yet(shop: Shop) -> None:
     async with shop.producer.transaction():
         await shop.send()
