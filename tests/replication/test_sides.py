@@ -77,6 +77,12 @@ def test_the_commit_links_each_segment_of_the_side(till: Till) -> None:
     assert stream.segments.size_bytes < 500 < 3 * 50 * COUNT < stream.size_bytes
 
 
+def test_the_next_leader_commits_one_that_has_nothing_in_memory(till: Till) -> None:
+    other = Till(till.feed, "other")
+    assert other.send(0, *2 * LARGE) is None
+    assert [each.count for each in other.end(is_begun=False).appends] == [2 * COUNT]
+
+
 @pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "deletion", "restore"])
 def test_a_transaction_that_fails_leaves_no_side(till: Till, way: str) -> None:
     feed = till.feed

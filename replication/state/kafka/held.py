@@ -296,7 +296,7 @@ class HeldTable:
                 self._producers[holder[0]].gaps_before = index
             return refused
         # An empty one from an earlier leader may have parts that no leader could note as refused.
-        if held is None or not (held.size or command.is_begun):
+        if held is None or not (held.size or held.asides or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if held.failure is not None or held.refused:
             detail = "a part of it was refused, and did not come again"
