@@ -64,20 +64,37 @@ class Rot:
         self._world = world
         self._rng = rng
         self._struck: list[Struck] = []
+        self._sides: set[int] = set()
+        """The ids of the side streams that any node was seen with."""
 
     def strike_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
+        processes = (each.process for each in self._world.nodes.values() if each.process)
+        self._sides.update(*(process.recovered.machine.sides for process in processes))
         place = self._place(node, ".log")
         if place is None:
             return
         path, file, position = place
         self._struck = [each for each in self._struck if each.is_rotten(synced_too=True)]
-        if any(each.node is not node and each.is_near(path, position) for each in self._struck):
+        if any(
+            each.node is not node and self._is_near(each, path, position) for each in self._struck
+        ):
             return
         count = self._rng.choice((1, 1, 100, RUN_BYTES_MAX))
         file.rot(position, noise(self._rng, count))
         self.watch(node, path, position)
         self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
+
+    def _is_side(self, path: str) -> bool:
+        return int(path.split("/")[-2]) in self._sides
+
+    def _is_near(self, struck: Struck, path: str, position: int) -> bool:
+        """Do what `Struck.is_near` does; settling also moves bytes from stream to stream."""
+        is_moved = any(
+            self._is_side(source) and generation_of(target)
+            for source, target in ((path, struck.path), (struck.path, path))
+        )
+        return is_moved or struck.is_near(path, position)
 
     def watch(self, node: SimNode, path: str, position: int) -> None:
         """Keep rot away from this place on the other nodes, as long as it is damaged here."""
@@ -108,7 +125,8 @@ class Rot:
         found = [(path, file) for path, file in files if path.endswith(suffix) and file.still_size]
         if not found:
             return None
-        path, file = self._rng.choice(found)
+        sides = [each for each in found if self._is_side(each[0])]  # they are few, and go soon
+        path, file = self._rng.choice(sides if sides and self._rng.random() < 0.7 else found)
         return path, file, self._rng.randrange(file.still_size)
 
 
