@@ -131,11 +131,18 @@ class Guard:
             if found is not Verdict.HOLDS:
                 return found
         for number, command in ahead:
-            for append in _appends_of(command, self._machine):
-                if any(watch.is_broken_by(append) for watch in self._watches):
-                    return Verdict.WAIT
+            if self._may_be_broken_by(command):
+                return Verdict.WAIT
             self.cleared = number
         return Verdict.HOLDS
+
+    def _may_be_broken_by(self, command: Command) -> bool:
+        if isinstance(command, EndTransaction):  # only files know what it links
+            linked = self._machine.held.asides_of(command.producer[0])
+            if any(watch.stream.name in linked for watch in self._watches):
+                return True
+        appends = _appends_of(command, self._machine)
+        return any(watch.is_broken_by(append) for append in appends for watch in self._watches)
 
 
 class UnlessRepeat:

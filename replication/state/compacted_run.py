@@ -36,6 +36,8 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     """Offset of the first kept record; 0 if there is none, or an older build does not say."""
     keeps_places: bool = False
     """True if merged records keep their places in the one order: from feature level 6 on."""
+    side: Number = 0
+    """Id of the side stream, if the run settles a link: it has no bitmap. From level 6 on."""
 
     @property
     def base_offset(self) -> int:

@@ -165,7 +165,10 @@ class Checks:
         if machine.feature_level > self._nodes[node_id].level:
             text = f"{node_id} applies {index} at level {machine.feature_level}"
             self.violate("an older build is left behind", text)
-        outcome = repr((machine.feature_level, results)).encode()
+        self.groups.kafka.check_sides(node_id, machine)
+        links = [stream.links for stream in machine.streams.values() if stream.links]
+        sides = sorted(machine.held.side_ids())
+        outcome = repr((machine.feature_level, results, links, sides)).encode()
         digest = xxhash.xxh3_128_digest(bytes(command or b"") + outcome)
         if index <= len(self._applied):
             if self._applied[index - 1] != (term, digest):
@@ -190,7 +193,8 @@ class Checks:
     def _note(
         self, index: int, command: memoryview, results: list[Any], machine: StateMachine
     ) -> None:
-        for sent, result in zip(decode_commands(command), results, strict=True):
+        for sent, outcome in zip(decode_commands(command), results, strict=True):
+            result = self.groups.kafka.split(sent, outcome)
             tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
                 self.violate("a command before its feature level", f"{sent!r} at {index}")

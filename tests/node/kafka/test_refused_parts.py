@@ -16,11 +16,20 @@ from kafka.errors import KafkaError
 
 from cute_logger.replication.errors import DiskFull, Throttled
 from cute_logger.replication.state.commands import HoldBatch, HoldOffsets, RefuseParts
+from cute_logger.replication.state.kafka import held
+from support.applied import lower
 from support.kafka import KafkaEnd, batch, kafka, of, one
 
 TILL = {"transactional_id": "till"}
 INVALID_MAPPING, INVALID_RECORD = 49, 87
 MiB = 1 << 20
+
+
+@pytest.fixture(autouse=True)
+def small_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A transaction may have 4 MiB, and has a side stream before it gets there."""
+    lower(monkeypatch, "kafka_transaction", 4 * MiB)
+    monkeypatch.setattr(held, "MEMORY_BYTES", MiB)
 
 
 async def registered(end: KafkaEnd) -> dict[str, Any]:
@@ -158,6 +167,20 @@ async def test_a_part_that_found_no_room_has_to_come_again(
             assert await send(end, who, 2, b"later") == 0
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
     assert (await values(node))[0] == ("a" if comes_again else "later")
+
+
+async def test_an_overloaded_leader_logs_its_refusal_for_the_next_one(node: Any) -> None:
+    await node.create("orders")
+    async with kafka(node.config.http) as end:
+        who = await registered(end)
+        await add(end, who)
+        assert await send(end, who, 0, b"a") == 0
+        node.replica.writes._waiting_bytes_max = -1
+        assert await send(end, who, 1, b"b") != 0
+    await node.restart()
+    async with kafka(node.config.http) as end:
+        assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
+    assert await values(node) == []
 
 
 async def test_a_batch_under_another_name_leaves_the_transaction_alone(any_node: Any) -> None:
