@@ -4,7 +4,7 @@ A client is a program beside this one, `with_NAME`. It sends the numbers that it
 standard input to one topic, as an idempotent producer, and says `sent N` once N is acknowledged.
 Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
 says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
-topic. The Python clients say `joined 0` whenever their first consumer gets its partitions.
+topic. Clients in Python and Java say `joined 0` when their first consumer gets its partitions.
 """
 
 from __future__ import annotations
@@ -35,6 +35,7 @@ CLIENTS: Final[Mapping[str, Sequence[str]]] = {
     "kafkajs": ("node", "with_kafkajs.js", "copies"),
     "FastStream": (sys.executable, "with_faststream.py"),
     "kcat": ("sh", "with_kcat.sh"),
+    "Java": ("java", "with_java.java", "copies"),
 }
 NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
 """Programs that do not come with the Python packages."""
@@ -141,8 +142,10 @@ class Work:
 
 
 def available() -> list[str]:
-    """Return the clients that can be had here, kafkajs by npm."""
+    """Return the clients that can be had here: kafkajs by npm, Java's if CLASSPATH has its jar."""
     names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
+    if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
+        names.remove("Java")
     if "kafkajs" in names:
         command = ["npm", "install", "--silent", "--prefix", str(report.BUILD), "kafkajs@2"]
         subprocess.run(command, check=True)
@@ -176,16 +179,17 @@ def until_seen(works: Iterable[Work]) -> None:
 
 
 def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
-    """One of Kafka's clients after the other works while leaders get `kill -9`.
+    """Kafka's clients work side by side while leaders get `kill -9`.
 
-    It sends 100 numbers a second, copies them in transactions if it has them, and consumes them in
+    Each sends 100 numbers a second, copies them in transactions if it has them, and consumes them in
     a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
     """
-    for name in only.split(",") if only else available():
-        with CuteCluster(trial.folder / name) as cluster:
-            work = survive(cluster, [name], kills=kills, every_s=every_s)[name]
-            found = work.judge(cluster.client())
-        print(*work.troubles, sep="\n", file=sys.stderr)
+    names = only.split(",") if only else available()
+    with CuteCluster(trial.folder / "cluster") as cluster:
+        works = survive(cluster, names, kills=kills, every_s=every_s)
+        judged = {name: work.judge(cluster.client()) for name, work in works.items()}
+    for name, found in judged.items():
+        print(*works[name].troubles, sep="\n", file=sys.stderr)
         trial.note(name, found)
         for figure in MUST_BE_0:
             trial.expect(not found[figure], f"{name}, {figure}: {found[figure]}")
