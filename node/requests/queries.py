@@ -89,7 +89,7 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
     """Time to wait for a record at the end of the stream, in ms."""
     key: str | UnsetType = UNSET
-    """Return only records with this key."""
+    """Return only records with this key. A `btree` index on `key` spares the scan."""
     until: Count | UnsetType = UNSET
     """End before this offset; with `order=desc` at it. A time is refused, also one in ms."""
     order: Literal["asc", "desc"] = "asc"

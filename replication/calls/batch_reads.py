@@ -108,6 +108,16 @@ class BatchReads:
         self._engine.runtime.run(WorkerThread.STREAMS, job, done)
         return await result
 
+    @property
+    def swaps(self) -> int:
+        """Number of times that compaction has replaced a file."""
+        return self._machine.recent.swaps
+
+    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
+        """Return the batch that holds `offset`, if it is in memory."""
+        found = self._machine.recent.read(stream.id, offset, 1)
+        return found[0] if found else None
+
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.
 

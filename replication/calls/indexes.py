@@ -200,6 +200,17 @@ class Indexes:
         """
         return await self._reads.searches.newest(self._reads.find(stream), key, as_of)
 
+    async def of_key(
+        self, stream: str, key: bytes, offsets: range, page: Page, *, is_descending: bool
+    ) -> int | None:
+        """Fill `page` with the key's records among `offsets`; return the next page's offset.
+
+        Returns None if the stream has no btree index on keys. Raises UnknownStream.
+        """
+        return await self._reads.searches.of_key(
+            self._reads.find(stream), key, offsets, page, is_descending=is_descending
+        )
+
     async def skip_absent(self, stream: str, key: bytes, offset: int) -> int:
         """Return the first offset from `offset` on that may have the key. UnknownStream."""
         return await self._reads.searches.skip_absent(self._reads.find(stream), key, offset)

@@ -19,6 +19,7 @@ from ...storage.indexes.values import encode
 from ..errors import NotReady
 from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
+from .fetched import RecordCache
 from .parts import Page, Reader
 from .scan import SCAN_BYTES, VISITS_MAX, Scan
 from .terms import Terms
@@ -37,12 +38,13 @@ class ValueSearch(Scan):
         stream: Stream,
         terms: Terms,
         reader: Reader,
+        cache: RecordCache,
         page: Page,
         *,
         tree: TreeContent | None,
         hurry: Callable[[], None],
     ) -> None:
-        super().__init__(stream, terms, reader, page)
+        super().__init__(stream, terms, reader, cache, page)
         self._terms = terms
         self._tree = tree
         self._hurry = hurry
@@ -63,15 +65,11 @@ class ValueSearch(Scan):
         if stop is not None:
             end = _key(stop)
             hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
-        offsets, page = [hit.offset for hit in hits], self.page
-        for number, hit in enumerate(hits):
-            if page.is_full or self._fetched.is_spent:
-                return after
-            record = await self._fetched.get(offsets, number, page.room)
-            if record is not None and self._first(record) == hit.value and not page.take(record):
-                return after
-            after = hit
-        return stop
+        count = await self._take(
+            [hit.offset for hit in hits],
+            lambda number, record: self._first(record) == hits[number].value,
+        )
+        return stop if count == len(hits) else hits[count - 1]
 
     def _first(self, record: StoredRecord) -> bytes | None:
         """Return the encoded value at which the search meets the record; None if it never does."""

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import contextlib
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
@@ -17,78 +16,137 @@ from .parts import MATCH_BYTES, Reader, size_of
 
 FETCH_BYTES: Final = 32 << 20
 """Bytes read to look up the records of one page, about at most."""
+STEP_BYTES: Final = 4 << 20
+"""Bytes of batches passed over in one step, on the event loop or the streams thread."""
 ON_LOOP_ROWS: Final = 4_000
 """Records of a batch picked on the event loop, at most: passing over this many takes 0.1 ms."""
+CACHE_BYTES: Final = 16 << 20
+"""Memory of the records that are kept for later searches."""
+_RECORD_BYTES: Final = 600
+"""Memory of a decoded record with a few headers, beside its bytes."""
 _CHUNK: Final = 128
 """Hits whose records are looked up together, so that a batch with many is decoded once."""
+
+Sized: TypeAlias = tuple[StoredRecord, int]
+"""A record and its `size_of`."""
+
+
+class RecordCache:
+    """Records that searches have found lately, of all streams.
+
+    An aggregate is loaded again and again, and each of its events lies in another batch: to find a
+    record in its batch costs ten times as much as all the rest.
+    """
+
+    def __init__(self) -> None:
+        self._young: dict[tuple[int, int], Sized] = {}
+        self._old: dict[tuple[int, int], Sized] = {}
+        self._young_bytes = 0
+        self._swaps = 0
+
+    def get(self, stream_id: int, offsets: Sequence[int], swaps: int) -> dict[int, Sized]:
+        """Return those of the records that are here; `swaps` is the `Reader`'s."""
+        if swaps != self._swaps:  # compaction has removed some
+            self._young, self._old, self._young_bytes, self._swaps = {}, {}, 0, swaps
+        young, old = self._young, self._old
+        found = {offset: each for offset in offsets if (each := young.get((stream_id, offset)))}
+        if len(found) < len(offsets):
+            aged = {
+                offset: each for offset in offsets if (each := old.pop((stream_id, offset), None))
+            }
+            self.keep(stream_id, aged, swaps)
+            found |= aged
+        return found
+
+    def keep(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
+        """Keep records that were read since `get` was called with `swaps`."""
+        for offset, each in records.items() if swaps == self._swaps else ():
+            if each is None or each[1] > CACHE_BYTES >> 10 or (stream_id, offset) in self._young:
+                continue
+            if self._young_bytes >= CACHE_BYTES // 2:
+                self._young, self._old, self._young_bytes = {}, self._young, 0
+            self._young[stream_id, offset] = each
+            self._young_bytes += each[1] + _RECORD_BYTES
 
 
 class Fetched:
     """The records of hits, about MATCH_BYTES at a time, each batch read once for all its hits."""
 
-    def __init__(self, stream: Stream, reader: Reader) -> None:
-        self._bytes_left = FETCH_BYTES
-        self._at_hand: Batch | None = None
-        """A batch that was read already."""
+    def __init__(self, stream: Stream, reader: Reader, cache: RecordCache) -> None:
+        self.records: dict[int, Sized | None] = {}
+        """The records last loaded, by offset; None for one that is gone."""
         self._stream = stream
         self._reader = reader
-        self._records: dict[int, StoredRecord | None] = {}
-        """Records by offset; None for one that is gone."""
+        self._cache = cache
+        self._bytes_left = FETCH_BYTES
+        self._room = MATCH_BYTES
 
     @property
     def is_spent(self) -> bool:
         """True once as much was read as one page may cost."""
         return self._bytes_left <= 0
 
-    def read_ahead(self, offsets: Sequence[int]) -> None:
-        """Read a single hit's batch, on the streams thread; a failure is left to `get`."""
-        if len(offsets) == 1:
-            with contextlib.suppress(OffsetOutOfRange, DamagedBatch):
-                self._at_hand = next(iter(self._reader.read_file(self._stream, offsets[0])), None)
-
-    async def get(self, offsets: list[int], number: int, count: int) -> StoredRecord | None:
-        """Return the record at `offsets[number]` unless it is gone; about `count` are wanted."""
-        offset = offsets[number]
-        if offset not in self._records:
-            await self._load(offsets[number : number + max(1, min(count, _CHUNK))])
-        return self._records[offset]
-
-    async def _load(self, ahead: list[int]) -> None:
-        """Look up the records at the offsets `ahead`, in this order, until enough are held."""
-        self._records = {}
-        offsets, left = sorted(ahead), MATCH_BYTES
-        for offset in ahead:
-            if left <= 0:
-                return
-            if offset in self._records:
-                continue
+    async def load(self, offsets: Sequence[int]) -> None:
+        """Load the first offset's record and, as far as is cheap, those of the others."""
+        stream, reader, swaps = self._stream, self._reader, self._reader.swaps
+        ahead = offsets[:_CHUNK]
+        self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
+        self.records = self._cache.get(stream.id, ahead, swaps) | self.records
+        missing = [offset for offset in ahead if offset not in self.records]
+        if not missing:
+            return
+        self._room, first = MATCH_BYTES, ahead[0]
+        self._pick(missing, self._from_memory)
+        if first not in self.records:
+            await reader.run(partial(self._pick, missing, self._from_file))
+        if first not in self.records:  # it is in no file yet, damaged, or trimmed just now
             try:
-                batch = await self._batch(offset)
+                batches = await reader.batches(stream, first, 1)
             except OffsetTrimmed:
-                self._records[offset] = None
-                continue
-            self._bytes_left -= batch.size
-            start = bisect_left(offsets, batch.base_offset)
-            wanted = offsets[start : bisect_left(offsets, batch.next_offset)]
-            job = partial(_pick, batch, wanted)
-            is_small = batch.count <= ON_LOOP_ROWS and not batch.codec
-            picked = job() if is_small else await self._reader.run(job)
-            self._records |= dict.fromkeys([offset, *wanted]) | picked
-            left -= sum(map(size_of, picked.values()))
+                self.records[first] = None
+                return
+            if not batches:
+                raise unknown_stream(stream.name)
+            await reader.run(partial(self._take, batches[0], sorted(missing), first))
+        self._cache.keep(stream.id, self.records, swaps)
 
-    async def _batch(self, offset: int) -> Batch:
-        batch = self._at_hand
-        if batch is not None and batch.base_offset <= offset < batch.next_offset:
-            return batch
-        batches = await self._reader.batches(self._stream, offset, 1)
-        if not batches:
-            raise unknown_stream(self._stream.name)
-        return batches[0]
+    def load_from_file(self, offset: int) -> None:
+        """Load one record, on the streams thread; a failure is left to `load`."""
+        self._pick([offset], self._from_file)
 
+    def _pick(self, ahead: Sequence[int], read: Callable[[int], Batch | None]) -> None:
+        """Load records in this order, until enough are held or `read` lacks a batch."""
+        offsets, step_end = sorted(ahead), self._bytes_left - STEP_BYTES
+        for number, offset in enumerate(ahead):
+            if number and (self._room <= 0 or self._bytes_left <= step_end):
+                return
+            if offset not in self.records:
+                if (batch := read(offset)) is None:
+                    return
+                self._take(batch, offsets, offset)
 
-def _pick(batch: Batch, wanted: list[int]) -> dict[int, StoredRecord]:
-    try:
-        records = batch.records_at(wanted)
-    except CorruptBatch:
-        return {}
-    return {record.offset: record for record in records}
+    def _take(self, batch: Batch, offsets: list[int], offset: int) -> None:
+        """Load the batch's records among the sorted `offsets`; it was read for `offset`."""
+        self._bytes_left -= batch.size
+        start = bisect_left(offsets, batch.base_offset)
+        wanted = offsets[start : bisect_left(offsets, batch.next_offset, start)]
+        for each in (offset, *wanted):
+            self.records[each] = None
+        try:
+            records = batch.records_at(wanted)
+        except CorruptBatch:
+            return  # its bytes are those that were appended: nobody can read records from them
+        for record in records:
+            size = size_of(record)
+            self.records[record.offset] = record, size
+            self._room -= size
+
+    def _from_memory(self, offset: int) -> Batch | None:
+        batch = self._reader.at_hand(self._stream, offset)
+        return batch if batch and batch.count <= ON_LOOP_ROWS and not batch.codec else None
+
+    def _from_file(self, offset: int) -> Batch | None:
+        try:
+            return next(iter(self._reader.read_file(self._stream, offset)), None)
+        except (OffsetOutOfRange, DamagedBatch):
+            return None

@@ -35,6 +35,13 @@ class Reader(Protocol):
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from `offset` on; none if the stream is gone. OffsetTrimmed."""
 
+    @property
+    def swaps(self) -> int:
+        """Number of times that compaction has replaced a file."""
+
+    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
+        """Return the batch that holds `offset`, if it is in memory."""
+
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
@@ -80,9 +87,8 @@ class Page:
     def is_full(self) -> bool:
         return len(self.records) >= self.limit or (self.size >= self.bytes_max and self.size > 0)
 
-    def take(self, record: StoredRecord) -> bool:
-        """Add the record; False if there is no room for it."""
-        size = size_of(record)
+    def take(self, record: StoredRecord, size: int) -> bool:
+        """Add a record with its `size_of`; False if there is no room for it."""
         if self.records and (len(self.records) >= self.limit or self.size + size > self.bytes_max):
             return False
         self.records.append(record)
@@ -117,5 +123,7 @@ def matches(
 
 
 def size_of(record: StoredRecord) -> int:
-    headers = sum(len(name) + len(text) for name, text in record.headers.items())
-    return len(record.key or b"") + len(record.value or b"") + headers
+    size = len(record.key or b"") + len(record.value or b"")
+    for name, text in record.headers.items():
+        size += len(name) + len(text)
+    return size

@@ -11,7 +11,7 @@ so a simulator can drive it.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -19,7 +19,7 @@ from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..errors import OffsetTrimmed, unknown_stream
 from ..state.stream import Stream
-from .fetched import Fetched
+from .fetched import Fetched, RecordCache
 from .parts import ON_LOOP_BYTES, Page, Part, Reader, Wanted, matches
 
 SCAN_BYTES: Final = 8 << 20
@@ -32,13 +32,33 @@ PIECE_BYTES: Final = 256 << 10
 class Scan:
     """One page of one search on one stream."""
 
-    def __init__(self, stream: Stream, wanted: Wanted, reader: Reader, page: Page) -> None:
+    def __init__(
+        self, stream: Stream, wanted: Wanted, reader: Reader, cache: RecordCache, page: Page
+    ) -> None:
         self.stream = stream
         self.page = page
         self._wanted = wanted
         self._reader = reader
         self._left_bytes = SCAN_BYTES
-        self._fetched = Fetched(stream, reader)
+        self._fetched = Fetched(stream, reader, cache)
+
+    async def _take(
+        self, offsets: Sequence[int], is_wanted: Callable[[int, StoredRecord], bool]
+    ) -> int:
+        """Add the records of hits for which `is_wanted(number of the hit, record)` is true.
+
+        Returns the number of hits dealt with: fewer than all if the page has no more room.
+        """
+        page, fetched = self.page, self._fetched
+        for number, offset in enumerate(offsets):
+            if offset not in fetched.records:
+                if page.is_full or fetched.is_spent:
+                    return number
+                await fetched.load(offsets[number : number + page.room])
+            found = fetched.records[offset]
+            if found is not None and is_wanted(number, found[0]) and not page.take(*found):
+                return number
+        return len(offsets)
 
     async def _read_matches(self, start: int, end: int) -> Part:
         """Return the matches among the next records from `start` on, and where to go on."""

@@ -15,7 +15,8 @@ from ..errors import OffsetTrimmed
 from ..indexes.files import IndexFiles
 from ..state.stream import Stream
 from .downward import Descent
-from .parts import FilterCounts, Page, Reader
+from .fetched import RecordCache
+from .parts import FilterCounts, Page, Reader, size_of
 from .query import Query
 from .scan import PIECE_BYTES, VISITS_MAX, Scan
 
@@ -32,12 +33,13 @@ class Search(Scan):
         stream: Stream,
         query: Query,
         reader: Reader,
+        cache: RecordCache,
         page: Page,
         *,
         files: IndexFiles,
         counts: FilterCounts,
     ) -> None:
-        super().__init__(stream, query, reader, page)
+        super().__init__(stream, query, reader, cache, page)
         self._query = query
         self._files = files
         self._counts = counts
@@ -51,7 +53,7 @@ class Search(Scan):
         items, covered = self._query.indexed()
         offsets = range(start, min(covered, end))
         if offsets and (matched := await self._look_up(items, offsets)) is not None:
-            if (left := await self._take(matched.offsets)) is not None:
+            if (left := await self._left_of(matched.offsets)) is not None:
                 return left
             if matched.rest:
                 return matched.rest.start
@@ -71,7 +73,7 @@ class Search(Scan):
         matched = await self._look_up(items, range(start, end), is_reverse=True)
         if matched is None:
             return await self._scan_down(start, end)
-        if (left := await self._take(matched.offsets)) is not None:
+        if (left := await self._left_of(matched.offsets)) is not None:
             return left + 1
         return matched.rest.stop if matched.rest else None
 
@@ -96,8 +98,9 @@ class Search(Scan):
 
         def job() -> Matched:
             matched = find()
-            # A second change of threads would cost more than the read.
-            self._fetched.read_ahead(matched.offsets[: self.page.room])
+            if matched.offsets and self.page.limit == 1:
+                # A second change of threads would cost more than the read.
+                self._fetched.load_from_file(matched.offsets[0])
             return matched
 
         try:
@@ -105,16 +108,11 @@ class Search(Scan):
         except BadIndex:
             return None
 
-    async def _take(self, offsets: list[int]) -> int | None:
+    async def _left_of(self, offsets: list[int]) -> int | None:
         """Add the records that still match; return the first offset that found no room, if any."""
-        page = self.page
-        for number, offset in enumerate(offsets):
-            if page.is_full or self._fetched.is_spent:
-                return offset
-            record = await self._fetched.get(offsets, number, page.room)
-            if record is not None and self._query.accepts(record) and not page.take(record):
-                return offset
-        return None
+        accepts = self._query.accepts
+        count = await self._take(offsets, lambda _, record: accepts(record))
+        return offsets[count] if count < len(offsets) else None
 
     # ---- scans
 
@@ -125,7 +123,7 @@ class Search(Scan):
                 return at
             records, at = await self._read_matches(await self.skip_up(at), end)
             for record in records:
-                if not self.page.take(record):
+                if not self.page.take(record, size_of(record)):
                     return record.offset
         return None
 
@@ -146,7 +144,7 @@ class Search(Scan):
             offsets = range(max(bottom, descent.at), top)
             records, descent.at = await self._matches(batches, offsets, is_down=True)
             for record in records:
-                if not self.page.take(record):
+                if not self.page.take(record, size_of(record)):
                     return self.page.records[-1].offset
         return None
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Final
+from weakref import WeakSet
 
 from ...storage.batches.record import StoredRecord
 from ...storage.indexes.tree_entries import Hit
@@ -18,11 +20,16 @@ from ..state.stream import Stream
 from ..types import AskedItems, AskedTerm
 from .by_value import ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
+from .fetched import RecordCache
 from .parts import FilterCounts, Page, Reader
 from .query import Query, Term
 from .search import Search
 from .terms import Asked, Terms, parsed
 
+logger = logging.getLogger(__name__)
+
+TOLD_FROM_RECORDS: Final = 1_000
+"""Records that a read by key may have to scan before the missing index is worth a warning."""
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
 _KEYS: Final = source_of(KEY)
@@ -34,6 +41,9 @@ class Searches:
         self.counts = FilterCounts()
         self._indexer = indexer
         self._reader = reader
+        self._cache = RecordCache()
+        self._told: WeakSet[Stream] = WeakSet()
+        """Streams of which the log has said that they lack an index on keys."""
 
     async def search(
         self,
@@ -63,7 +73,9 @@ class Searches:
         position: int | Hit | None
         if terms.eq is None:
             tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
-            by_value = ValueSearch(stream, terms, self._reader, page, tree=tree, hurry=hurry)
+            by_value = ValueSearch(
+                stream, terms, self._reader, self._cache, page, tree=tree, hurry=hurry
+            )
             position = await by_value.after(at.hit if at is not None else None)
         else:
             search = self.of(stream, Query([[self._term(stream, definition, [terms.eq])]]), page)
@@ -94,6 +106,7 @@ class Searches:
         top: int | None = stream.next_offset
         if as_of is not None:
             top = min(stream.next_offset, as_of + 1)
+        self._tell_of_scan(stream, 0, stream.next_offset)
         while top is not None:
             search = self._for_key(stream, key)
             top = await search.down(0, top)
@@ -102,6 +115,23 @@ class Searches:
             if clock.now() > deadline:
                 raise NotReady("no record of the key yet; with a btree index on key it is found")
         raise UnknownKey("no record has this key")
+
+    async def of_key(
+        self, stream: Stream, key: bytes, offsets: range, page: Page, *, is_descending: bool
+    ) -> int | None:
+        """Fill `page` with the key's records among `offsets`, and return where to go on.
+
+        Returns None, and does nothing, if the stream has no btree index on keys.
+        """
+        if self._key_tree(stream) is None:
+            self._tell_of_scan(stream, offsets.start, offsets.stop)
+            return None
+        search = self.of(stream, Query([[self._key_term(stream, [text(key)])]]), page)
+        if is_descending:
+            end = await search.down(offsets.start, offsets.stop)
+            return offsets.start if end is None else end
+        start = await search.up(offsets.start, offsets.stop)
+        return offsets.stop if start is None else start
 
     async def skip_absent(self, stream: Stream, key: bytes, offset: int) -> int:
         """Return the first offset from `offset` on that the key's filters do not rule out."""
@@ -135,7 +165,9 @@ class Searches:
     def of(self, stream: Stream, query: Query, page: Page) -> Search:
         """Return a search that fills `page`."""
         files = self._indexer.files
-        return Search(stream, query, self._reader, page, files=files, counts=self.counts)
+        return Search(
+            stream, query, self._reader, self._cache, page, files=files, counts=self.counts
+        )
 
     def query(self, stream: Stream, items: AskedItems, times: range | None = None) -> Query:
         """Parse a query by the stream's indexes as they are now. UnknownIndex, BadSearch."""
@@ -143,6 +175,7 @@ class Searches:
 
     def _parsed(self, stream: Stream, asked: AskedTerm) -> Term:
         if asked.index is None:
+            self._tell_of_scan(stream, 0, stream.next_offset)
             return self._key_term(stream, [text(key) for key, _ in asked.values])
         definition = definition_of(stream, asked.index)
         source = find_source(definition.on)
@@ -156,6 +189,18 @@ class Searches:
         return Term(find_source(index.on), values, tree, filters)
 
     # ---- keys
+
+    def _tell_of_scan(self, stream: Stream, start: int, end: int) -> None:
+        """Warn, once, if a key is looked for among many records that no index on keys covers."""
+        if end - max(start, stream.log_start_offset) < TOLD_FROM_RECORDS or stream in self._told:
+            return
+        if not any((each.kind, each.on) == _BTREE_KEY for each in stream.indexes.values()):
+            self._told.add(stream)
+            remedy = f"cute index create {stream.name} by-key key"
+            logger.warning(
+                "a stream is read by key but has no btree index on keys, so it is scanned",
+                extra={"stream": stream.name, "remedy": remedy},
+            )
 
     def _for_key(self, stream: Stream, key: bytes) -> Search:
         return self.of(stream, Query([[self._key_term(stream, [text(key)])]]), _one_record())

@@ -93,9 +93,21 @@ class _Look:
         self._is_reverse = is_reverse
         self._cursors: dict[ValueIndex, lmdb.Cursor] = {}
 
+    def seek(self, view: TreeView, value: bytes, first: int) -> int:
+        """Return the first place of a value's entries from `first` on, else the end."""
+        self.seeks += 1
+        if not self._is_reverse and first < view.through:
+            # The usual case, in a third of the time that the generators of `places` take.
+            cursor = self._cursor(view)
+            key = cursor.key() if cursor.set_range(entry(value, first)) else b""
+            offset = int.from_bytes(key[-OFFSET_SIZE:])
+            if key[:-OFFSET_SIZE] == value and first <= offset < view.through:
+                return min(offset, self.end)
+            first = view.through
+        return next(self.places(view, value, first), self.end)
+
     def places(self, view: TreeView, value: bytes, first: int) -> Iterator[int]:
         """Yield the places of a value's entries from `first` on, until the next call."""
-        self.seeks += 1
         start, end = self._offsets.start, self._offsets.stop
         start, end = (start, 1 - first) if self._is_reverse else (first, end)
         parts = (
@@ -111,15 +123,18 @@ class _Look:
                     yield place
 
     def _in_tree(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
-        if start >= end:
-            return
+        if start < end:
+            low, high = entry(value, start), entry(value, end)
+            yield from keys_between(self._cursor(view), low, high, self._is_reverse)
+
+    def _cursor(self, view: TreeView) -> lmdb.Cursor:
         cursor = self._cursors.get(view.tree)
         if cursor is None:
             cursor, through = self._stack.enter_context(view.tree.reading())
             if cursor is None or through < view.through:
                 raise BadIndex("it is closed, or covers less than it did")
             self._cursors[view.tree] = cursor
-        yield from keys_between(cursor, entry(value, start), entry(value, end), self._is_reverse)
+        return cursor
 
     def _in_runs(self, view: TreeView, value: bytes, start: int, end: int) -> Iterator[bytes]:
         if start >= end:
@@ -147,7 +162,7 @@ class _Term:
         heap, look = self._heap, self._look
         while heap[0][0] < first:
             value = heap[0][1]
-            heapreplace(heap, (next(look.places(self._view, value, first), look.end), value))
+            heapreplace(heap, (look.seek(self._view, value, first), value))
         return heap[0][0]
 
 

@@ -40,6 +40,11 @@ class Counting(Indexed):
         self.reads += 1
         return await super().batches(stream, offset, bytes_max)
 
+    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
+        found = super().at_hand(stream, offset)
+        self.reads += found is not None
+        return found
+
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         self.reads += 1
         return super().read_file(stream, offset)
@@ -140,8 +145,8 @@ def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:
     define_all(node)
     node.append(*[event("E", ["all", f"own{number}"]) for number in range(2_000)])
     node.settle()
-    seeks, keys_between = [], leapfrog.keys_between
-    monkeypatch.setattr(leapfrog, "keys_between", lambda *a: seeks.append(a) or keys_between(*a))
+    seeks, seek = [], leapfrog._Look.seek
+    monkeypatch.setattr(leapfrog._Look, "seek", lambda *a: seeks.append(a) or seek(*a))
     assert node.query(AskedQuery([item(tag=["all"], type=["E"]) + item(tag=["own1500"])])) == [1500]
     assert len(seeks) < 12
 

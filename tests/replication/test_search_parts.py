@@ -7,12 +7,13 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.search.fetched import Fetched
+from cute_logger.replication.search import fetched as fetching
+from cute_logger.replication.search.fetched import Fetched, RecordCache
 from cute_logger.replication.search.parts import MATCH_BYTES
 from cute_logger.replication.search.query import Term
 from cute_logger.replication.state.stream import Stream
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.record import Record, encode_records
+from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes.values import source_of, text
 from support.indexed import Indexed, drive
 
@@ -21,10 +22,28 @@ class Counting(Indexed):
     """Counts the batches that are read."""
 
     reads = 0
+    jobs = 0
+    has_memory = True
 
-    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
+        found = super().at_hand(stream, offset) if self.has_memory else None
+        self.reads += found is not None
+        return found
+
+    def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         self.reads += 1
-        return await super().batches(stream, offset, bytes_max)
+        return super().read_file(stream, offset)
+
+    async def run(self, job):
+        self.jobs += 1
+        return job()
+
+
+def get(fetched: Fetched, hits: list[int], number: int) -> StoredRecord | None:
+    if hits[number] not in fetched.records:
+        drive(fetched.load(hits[number:]))
+    found = fetched.records[hits[number]]
+    return found and found[0]
 
 
 @pytest.fixture
@@ -39,8 +58,8 @@ def test_a_batch_is_read_once_for_all_its_hits(node: Counting) -> None:
     for _ in range(2):
         node.append(*[Record(b"%d" % number) for number in range(50)])
     hits = [99 - offset for offset in range(100)]
-    fetched = Fetched(node.stream, node)
-    found = [drive(fetched.get(hits, number, 100 - number)) for number in range(100)]
+    fetched = Fetched(node.stream, node, RecordCache())
+    found = [get(fetched, hits, number) for number in range(100)]
     assert [each and each.offset for each in found] == hits
     assert node.reads == 2
 
@@ -50,9 +69,9 @@ def test_large_records_are_held_a_few_at_a_time(node: Counting) -> None:
     for _ in range(20):
         node.append(Record(b"x" * size))
     hits = [offset * 7 % 20 for offset in range(20)]
-    fetched = Fetched(node.stream, node)
+    fetched = Fetched(node.stream, node, RecordCache())
     for number, hit in enumerate(hits):
-        found = drive(fetched.get(hits, number, 20))
+        found = get(fetched, hits, number)
         assert found is not None
         assert found.offset == hit
         assert node.reads <= number + 4
@@ -65,3 +84,34 @@ def test_a_key_is_not_looked_for_where_a_longer_one_is(length: int) -> None:
     term = Term(source_of("key"), [text(key)])
     assert term.may_be_in(encode_records([Record(b"v", key)]))
     assert not term.may_be_in(encode_records([Record(b"v", key + b"0")]))
+
+
+def test_scattered_records_take_one_job_and_then_none(node: Counting) -> None:
+    for _ in range(50):
+        node.append(Record(b"a"), Record(b"b"))
+    node.has_memory, cache, hits = False, RecordCache(), list(range(0, 100, 2))
+
+    def load() -> list[bytes | None]:
+        fetched = Fetched(node.stream, node, cache)
+        return [(each := get(fetched, hits, number)) and each.value for number in range(50)]
+
+    assert load() == load() == [b"a"] * 50
+    assert (node.reads, node.jobs) == (50, 1)
+    node.trim(20)
+    assert load() == [None] * 10 + [b"a"] * 40
+    assert node.reads == 50
+    node.applied.machine.recent.swapped(node.stream.id, 0)
+    load()
+    assert node.reads == 90, "compaction may have removed any of them"
+
+
+def test_the_records_that_are_kept_have_a_bound(monkeypatch) -> None:
+    monkeypatch.setattr(fetching, "CACHE_BYTES", 100_000)
+    cache, record = RecordCache(), StoredRecord(0, 0, None, b"", {})
+    cache.keep(1, {0: (record, 0), 1: (record, 1_000)}, 0)
+    assert [*cache.get(1, [0, 1], 0)] == [0], "a large one is not kept"
+    for offset in range(2, 1_000):
+        cache.keep(1, {offset: (record, 0)}, 0)
+        assert cache.get(1, [0], 0), "one that is used stays"
+    assert 50 < len(cache.get(1, range(1_000), 0)) < 200
+    assert not cache.get(2, range(1_000), 0)

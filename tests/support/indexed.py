@@ -188,6 +188,13 @@ class Indexed:
         except OffsetOutOfRange as error:
             raise OffsetTrimmed("trimmed") from error
 
+    @property
+    def swaps(self) -> int:
+        return self.applied.machine.recent.swaps
+
+    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
+        return next(iter(self.applied.machine.recent.read(stream.id, offset, 1) or ()), None)
+
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 

@@ -22,7 +22,7 @@ from ....storage.filesystem import Buffer
 from ..admission.context import Context
 from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
-from .pages import Page, first_offset, hold, offset_at, take_batches, take_records
+from .pages import Page, fill_by_index, first_offset, hold, offset_at, take_batches, take_records
 
 
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
@@ -67,6 +67,13 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
     low = page.result.log_start_offset
     if not isinstance(query.until, UnsetType):
         low = max(low, query.until)
+    offsets = range(low, page.start)
+    if (
+        key is not None
+        and offsets
+        and await fill_by_index(context, page, info, query, offsets, query.max_bytes)
+    ):
+        return
 
     async def read(offset: int, bytes_max: int) -> Sequence[Batch]:
         result = await replica.reads.read(name, offset, bytes_max=bytes_max, stream_id=info.id)

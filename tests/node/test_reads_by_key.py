@@ -1,0 +1,100 @@
+"""Reads by key use the index on keys by themselves, and answer as they do without one."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from cute_logger.client import AsyncClient, OffsetTrimmed, Record, Unchanged
+from cute_logger.replication.search import scan
+
+COUNT = 1_200
+MINE = list(range(7, COUNT, 100))
+
+
+async def filled(log: AsyncClient) -> None:
+    await log.create_stream("s")
+    for first in range(0, COUNT, 60):
+        numbers = range(first, first + 60)
+        await log.produce("s", [Record(b"x" * 100, b"k%d" % (number % 100)) for number in numbers])
+
+
+async def indexed(node, log: AsyncClient) -> None:
+    await log.create_index("s", "by-key", "key")
+    await node.until(lambda: node.replica.indexes.info("s", "by-key").state == "ready")
+
+
+async def all_pages(node, **query: object) -> list[int]:
+    offsets: list[int] = []
+    while True:
+        page = await node.read("s", key="k7", **query)
+        offsets += [record["offset"] for record in page["records"]]
+        if page.get("why") in ("until", "start_of_log", "end_of_log"):
+            return offsets
+        query["offset"] = page["next_offset"]
+
+
+async def test_pages_are_the_same_with_an_index_and_scan_nothing(node, monkeypatch) -> None:
+    async def check() -> None:
+        for size in ({}, {"limit": 5}, {"max_bytes": 5_000}):
+            assert await all_pages(node, **size) == MINE
+            assert await all_pages(node, order="desc", **size) == MINE[::-1]
+            assert await all_pages(node, offset=107, until=507, **size) == MINE[1:5]
+            assert (
+                await all_pages(node, order="desc", offset=507, until=107, **size) == MINE[4:0:-1]
+            )
+
+    async with AsyncClient([node.config.http_url]) as log:
+        await filled(log)
+        await check()
+        await indexed(node, log)
+        monkeypatch.delattr(scan, "matches")
+        await check()
+        page = await node.read("s", key="k7", max_bytes=1_500)
+        assert (len(page["records"]), page["next_offset"]) == (len(MINE), COUNT)
+        assert (await node.read("s", key="nobody"))["why"] == "filtered"
+        assert (await log.get("s", "k7", as_of=1_000)).offset == 907
+        await log.trim("s", 500)
+        assert [each.offset for each in await log.read("s", key="k7")] == MINE[5:]
+        assert await all_pages(node, order="desc") == MINE[:4:-1]
+        with pytest.raises(OffsetTrimmed):
+            await log.read("s", 0, key="k7")
+
+
+async def test_a_reader_by_index_goes_on_to_wait_for_its_key(node) -> None:
+    async with AsyncClient([node.config.http_url]) as log:
+        await filled(log)
+        await indexed(node, log)
+        waiting = asyncio.create_task(node.read("s", key="new", wait_ms=60_000))
+        await node.until(lambda: bool(node.context.polls))
+        await log.produce("s", "other", key="k7")
+        await log.produce("s", "mine", key="new")
+        assert [each["value"] for each in (await waiting)["records"]] == ["mine"]
+        tail = log.tail("s", 0, key="k7")
+        assert [(await anext(tail)).offset for _ in range(len(MINE) + 1)] == [*MINE, COUNT]
+        await tail.aclose()
+
+
+@pytest.mark.parametrize(
+    ("way", "has_index"), [("read", False), ("get", False), ("Unchanged", False), ("read", True)]
+)
+async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_index) -> None:
+    async with AsyncClient([node.config.http_url]) as log:
+        await filled(log)
+        if has_index:
+            await log.create_index("s", "by-key", "key")
+        await log.read("s", COUNT - 10, key="k7")
+        assert "by key" not in caplog.text, "a few records are no scan to speak of"
+        for number in range(2):
+            if way == "read":
+                await log.read("s", key="k7")
+            elif way == "get":
+                await log.get("s", "k7")
+            else:
+                await log.produce("s", "v", only_if=Unchanged(f"new{number}", -1))
+    told = [each for each in caplog.records if "by key" in each.message]
+    assert [(each.levelno, each.remedy) for each in told] == (
+        [] if has_index else [(logging.WARNING, "cute index create s by-key key")]
+    )

@@ -1,0 +1,156 @@
+"""Event sourcing: what a condition adds to an append, and what loading an aggregate costs."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import os
+import statistics
+import time
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, Unchanged
+from trials.tools.calls import fill
+from trials.tools.systems import cute_cluster
+from trials.tools.trial import Trial
+
+STREAM = "events"
+INDEXES = {"key": "key", "type": "header:type", "tag": "header:tags[]"}
+WRITERS = 8
+BESIDE_RECORDS, BESIDE_EVERY_S = 20, 0.01
+EVENTS = 100
+RATIO_MAX = 1.2
+LOAD_MS_MAX = 1.5
+
+
+def event(name: str) -> Record:
+    """Return an event of the aggregate `name`; the tag `all` is on every one."""
+    headers = {"type": "Happened", "tags": json.dumps(["all", name])}
+    return Record(os.urandom(50).hex().encode(), name.encode(), headers)
+
+
+def cpu_ms(pids: Iterable[int]) -> float:
+    """Return the processor time of processes; `/proc/PID/stat` counts in steps of 10 ms."""
+    tasks = (task for pid in pids for task in Path(f"/proc/{pid}/task").iterdir())
+    return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
+
+
+async def index_all(log: AsyncClient) -> None:
+    for name, on in INDEXES.items():
+        await log.create_index(STREAM, name, on)
+    while any(each.state != "ready" for each in await log.indexes(STREAM)):
+        await asyncio.sleep(0.2)
+
+
+async def conditions(
+    trial: Trial, records: int = 200_000, rounds: int = 7, seconds: float = 2.0
+) -> None:
+    """Three nodes, a stream with three indexes, and eight writers that append single events.
+
+    Each event is the first of its aggregate, and its condition says so, over the whole stream. The
+    processor time is that of all nodes, for one append; beside other records it includes theirs,
+    so there the time that an append takes says more.
+    """
+    names = (f"new-{number}" for number in itertools.count())
+    kinds: dict[str, Callable[[str], dict[str, object]]] = {
+        "plain": lambda name: {},
+        "Unchanged": lambda name: {"only_if": Unchanged(name, -1)},
+        "a type and a tag": lambda name: {
+            "only_if": NoMatch.any({"type": "Happened", "tag": name})
+        },
+        "with a tag that all have": lambda name: {
+            "only_if": NoMatch.any([("type", "Happened"), ("tag", "all"), ("tag", name)])
+        },
+        "refused: if_offset": lambda name: {"if_offset": 0},
+        "refused: a query": lambda name: {"only_if": NoMatch.any({"tag": "all"})},
+    }
+
+    async def write(options: Callable[[str], dict[str, object]], taken: list[float]) -> None:
+        end = time.monotonic() + seconds
+        while (began := time.monotonic()) < end:
+            name = next(names)
+            with suppress(ConditionFailed):
+                await log.produce(STREAM, event(name), **options(name))
+            taken.append(time.monotonic() - began)
+
+    async def append_beside() -> None:
+        async with asyncio.TaskGroup() as group:
+            for due in itertools.count(time.monotonic(), BESIDE_EVERY_S):
+                await asyncio.sleep(due - time.monotonic())
+                batch = [event(next(names)) for _ in range(BESIDE_RECORDS)]
+                group.create_task(log.produce(STREAM, batch))
+
+    async def one_round(suffix: str, chosen: Iterable[str]) -> None:
+        for kind in chosen:
+            taken: list[float] = []
+            before = cpu_ms(pids)
+            await asyncio.gather(*(write(kinds[kind], taken) for _ in range(WRITERS)))
+            cost = {"processor ms": (cpu_ms(pids) - before) / len(taken)}
+            trial.note(kind + suffix, cost | {"p50 ms": 1000 * statistics.median(taken)})
+            if kind != "plain":
+                trial.compare(kind + suffix, "plain" + suffix)
+
+    async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
+        pids = cluster.pids
+        await log.create_stream(STREAM)
+        await fill(log, STREAM, range(records), lambda number: event(f"old-{number // 10}"))
+        await index_all(log)
+        holding = [kind for kind in kinds if not kind.startswith("refused")]
+        for _ in range(rounds):
+            await one_round("", kinds)
+            beside = asyncio.create_task(append_beside())
+            await one_round(", beside 2,000 records/s", holding)
+            beside.cancel()
+    for row, columns in trial.rounds.items():
+        plain = trial.rounds["plain" + "".join(row.partition(", beside")[1:])]["processor ms"]
+        ratio = statistics.median(
+            a / b for a, b in zip(columns["processor ms"], plain, strict=True)
+        )
+        trial.expect(ratio <= RATIO_MAX, f"{row} costs {ratio:.2f} times a plain append")
+
+
+async def aggregates(
+    trial: Trial, records: int = 500_000, batch: int = 100, loads: int = 300, rounds: int = 3
+) -> None:
+    """One node; each aggregate has 100 events, spread evenly over the stream.
+
+    The figures are for one load. The first time, each event has to be found in its batch, in
+    memory or in a file; later ones find it in the node's cache of records.
+    """
+    count = records // EVENTS
+    unread = iter(range(count))
+    ways: dict[str, Callable[[str], Awaitable[list[Record]]]] = {
+        "by key": lambda name: log.read(STREAM, key=name),
+        "by query": lambda name: matches({"tag": name}),
+        "by query, with a type": lambda name: matches({"tag": name, "type": "Happened"}),
+    }
+
+    async def matches(item: dict[str, str]) -> list[Record]:
+        return (await log.query(STREAM, item)).records
+
+    async def measure(row: str, way: str, numbers: list[int]) -> None:
+        before, began = cpu_ms(pids), time.monotonic()
+        for number in numbers:
+            assert len(await ways[way](f"a-{number}")) == EVENTS
+        spent = {"processor ms": cpu_ms(pids) - before, "ms": 1000 * (time.monotonic() - began)}
+        trial.note(row, {column: ms / len(numbers) for column, ms in spent.items()})
+
+    async with cute_cluster(trial.folder, 1) as cluster, AsyncClient(cluster.servers) as log:
+        pids = cluster.pids
+        await log.create_stream(STREAM)
+        for first in range(0, count * EVENTS, batch):
+            numbers = range(first, min(first + batch, count * EVENTS))
+            await log.produce(STREAM, [event(f"a-{number % count}") for number in numbers])
+        await measure("by key, without an index", "by key", [0])
+        await index_all(log)
+        for _, way in itertools.product(range(rounds), ways):
+            some = list(itertools.islice(unread, min(50, count // rounds // len(ways))))
+            await measure(f"{way}, the first time", way, some)
+            await measure(
+                f"{way}, again", way, list(itertools.islice(itertools.cycle(some), loads))
+            )
+    ms = statistics.median(trial.rounds["by key, again"]["processor ms"])
+    trial.expect(ms <= LOAD_MS_MAX, f"a load by key takes {ms:.2f} ms of processor time")
