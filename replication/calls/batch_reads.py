@@ -113,10 +113,9 @@ class BatchReads:
         """Number of times that compaction has replaced a file."""
         return self._machine.recent.swaps
 
-    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
-        """Return the batch that holds `offset`, if it is in memory."""
-        found = self._machine.recent.read(stream.id, offset, 1)
-        return found[0] if found else None
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, if it is in memory; else nothing."""
+        return self._machine.recent.read(stream.id, offset, bytes_max) or []
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.

@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeAlias
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
-from ...storage.indexes.leapfrog import Run, TreeView
+from ...storage.indexes.leapfrog import TreeView
 from ...storage.indexes.tree_check import TreeCheck, TreeSum
 from ...storage.indexes.value_tree import ValueIndex, Witness
 from ...storage.indexes.values import Source, source_of
@@ -23,6 +23,7 @@ from ..runtime import clock, memory
 from ..state.index_definitions import IndexDefinition
 from ..state.stream import Stream
 from .files import IndexFiles, IndexRef
+from .newest import Newest
 
 logger = logging.getLogger(__name__)
 
@@ -96,7 +97,8 @@ class TreeContent:
         """Offset below which every record is in the tree."""
         self.reached = 0
         """Offset below which every record is in the tree or in `_runs`."""
-        self.is_ready = False
+        self.newest: Newest | None = None
+        """The entries above `through`, for searches; None until the tree has caught up once."""
         self.records = 0
         """Entries added since the node started."""
         self.is_hurried = False
@@ -105,8 +107,6 @@ class TreeContent:
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
         """Sorted lists of entries not committed yet. Changed on the index thread only."""
-        self._fresh: tuple[Run, ...] = ()
-        """The same lists for searches, once the tree is ready. Changed on the loop only."""
         self._parts: Iterator[tuple[list[bytes], bool]] | None = None
         self._count = 0
         self._sum = TreeSum()
@@ -119,12 +119,18 @@ class TreeContent:
         self._check: TreeCheck | None = None
         self._check_at = 0.0
 
+    @property
+    def is_ready(self) -> bool:
+        """True once the tree has caught up."""
+        return self.newest is not None
+
     def view(self) -> TreeView | None:
         """Return the entries that there are now, committed or not; None without a tree."""
         if self.tree is None:
             return None
-        end = self._fresh[-1].end if self._fresh else self.through
-        return TreeView(self.tree, self.through, self._fresh, end)
+        if self.newest is None:
+            return TreeView(self.tree, self.through, (), self.through)
+        return TreeView(self.tree, self.through, self.newest.runs, self.newest.end)
 
     def plan(self, now: float) -> Plan:
         stream = self.stream
@@ -156,7 +162,7 @@ class TreeContent:
     def _has_caught_up(self, end: int) -> None:
         """Mark the tree ready if it covers `end`, the stream's end when the step was planned."""
         if self.through >= end:
-            self.is_ready = True
+            self.newest = self.newest or Newest(self.source, self.through)
             self.is_hurried = False
 
     def _note_pending(self, now: float) -> None:
@@ -190,9 +196,8 @@ class TreeContent:
         self._opened = self.tree = None
         self.through = self.reached = self._count = 0
         self._runs, self._parts, self._sum = [], None, TreeSum()
-        self._fresh = ()
         self._witness = self._pending_since = self._prune_at = self._check = None
-        self.is_ready = False
+        self.newest = None
 
     # ---- taking in
 
@@ -218,8 +223,8 @@ class TreeContent:
         assert isinstance(result, tuple)
         self.reached, entries, self._witness = result
         self._count += len(entries)
-        if self.is_ready:
-            self._fresh += (Run(self.reached, entries),)
+        if self.newest is not None:
+            self.newest.add(read.offset, self.reached, entries)
 
     def _check_witness(self, batch: object, offset: int) -> None:
         """Trust the tree if its newest batch still has the same term and Raft index.
@@ -258,7 +263,9 @@ class TreeContent:
             if is_last:
                 self.through = reached
                 self.records += count
-                self._count, self._fresh = 0, ()
+                self._count = 0
+                if self.newest is not None:
+                    self.newest.committed(reached)
                 self._pending_since = None
                 self._has_caught_up(end)
 

@@ -142,7 +142,7 @@ class Fetched:
             self._room -= size
 
     def _from_memory(self, offset: int) -> Batch | None:
-        batch = self._reader.at_hand(self._stream, offset)
+        batch = next(iter(self._reader.at_hand(self._stream, offset, 1)), None)
         return batch if batch and batch.count <= ON_LOOP_ROWS and not batch.codec else None
 
     def _from_file(self, offset: int) -> Batch | None:

@@ -39,8 +39,8 @@ class Reader(Protocol):
     def swaps(self) -> int:
         """Number of times that compaction has replaced a file."""
 
-    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
-        """Return the batch that holds `offset`, if it is in memory."""
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, if it is in memory; else nothing."""
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""

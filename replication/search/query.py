@@ -70,6 +70,11 @@ class Query:
         """Return False if a batch with this uncompressed body certainly has no match."""
         return any(all(term.may_be_in(body) for term in item) for item in self._items)
 
+    def trees(self) -> list[TreeContent]:
+        """Return the btree indexes of all terms."""
+        trees = (term.tree for item in self._items for term in item if term.tree is not None)
+        return list(dict.fromkeys(trees))
+
     def indexed(self) -> tuple[Items, int]:
         """Return the terms that trees can answer now, and the offset below which they can.
 

@@ -13,6 +13,7 @@ from ...storage.indexes.leapfrog import Items, Matched, find_matches
 from ...storage.indexes.value_tree import BadIndex
 from ..errors import OffsetTrimmed
 from ..indexes.files import IndexFiles
+from ..indexes.newest import STEP_BYTES
 from ..state.stream import Stream
 from .downward import Descent
 from .fetched import RecordCache
@@ -50,7 +51,7 @@ class Search(Scan):
     async def up(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`; return the next `start`, None if there is no more."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._query.indexed()
+        items, covered = self._indexed(end)
         offsets = range(start, min(covered, end))
         if offsets and (matched := await self._look_up(items, offsets)) is not None:
             if (left := await self._left_of(matched.offsets)) is not None:
@@ -63,7 +64,7 @@ class Search(Scan):
     async def down(self, start: int, end: int) -> int | None:
         """Fill the page downward from `[start, end)`; return the next `end`, None at `start`."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._query.indexed()
+        items, covered = self._indexed(end)
         if end > covered:
             if (top := await self._scan_down(max(covered, start), end)) is not None:
                 return top
@@ -78,6 +79,13 @@ class Search(Scan):
         return matched.rest.stop if matched.rest else None
 
     # ---- index entries
+
+    def _indexed(self, end: int) -> tuple[Items, int]:
+        """Return `Query.indexed`, once the indexes have the newest records below `end`, too."""
+        for tree in self._query.trees():
+            if (newest := tree.newest) is not None and newest.end < end:
+                newest.add_batches(self._reader.at_hand(self.stream, newest.end, STEP_BYTES))
+        return self._query.indexed()
 
     async def _look_up(
         self, items: Items, offsets: range, *, is_reverse: bool = False

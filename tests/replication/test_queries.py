@@ -12,7 +12,7 @@ from random import Random
 import pytest
 
 from cute_logger.replication.errors import OffsetTrimmed
-from cute_logger.replication.indexes import indexer, tree_content
+from cute_logger.replication.indexes import indexer, newest, tree_content
 from cute_logger.replication.search import search
 from cute_logger.replication.search.query_pages import AskedQuery
 from cute_logger.replication.search.terms import Asked
@@ -40,9 +40,9 @@ class Counting(Indexed):
         self.reads += 1
         return await super().batches(stream, offset, bytes_max)
 
-    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
-        found = super().at_hand(stream, offset)
-        self.reads += found is not None
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        found = super().at_hand(stream, offset, bytes_max)
+        self.reads += bool(found)
         return found
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
@@ -86,6 +86,7 @@ def test_queries_agree_with_a_list(node: Indexed, seed: int, monkeypatch) -> Non
     monkeypatch.setattr(search, "VISITS_MAX", rng.choice((1, 5, 1_000)))
     monkeypatch.setattr(tree_content, "COMMIT_S", rng.choice((1, 20)))
     monkeypatch.setattr(indexer, "PIECE_BYTES", rng.choice((1, 5_000)))
+    monkeypatch.setattr(newest, "STEP_BYTES", rng.choice((0, 2_000, 50_000)))
     for name, on in INDEXES.items():
         node.define(name, rng.choice(("btree", "btree", "btree", "bloom")), on)
     written: list[dict[str, list[str]]] = []
@@ -139,6 +140,21 @@ def test_a_condition_reads_no_record_but_the_one_in_its_way(node: Counting, monk
     assert node.first_match([item(type=["E"], tag=["new"])], 599) == 600
     assert node.first_match([item(type=["E"], tag=["own7.3"])], 599) is None
     assert (node.reads, node.jobs) == (2, 0), "the newest entries are in memory"
+
+
+def test_records_that_the_indexer_has_not_reached_are_read_once(node: Counting) -> None:
+    define_all(node)
+    for number in range(100):
+        node.append(event("E", ["all", f"own{number}"]))
+        node.reads = 0
+        for _ in range(3):
+            assert node.first_match([item(tag=["all"]) + item(tag=["none"])], -1) is None
+        assert node.reads == 1
+    kept = node.indexer.tree(node.stream, node.stream.indexes["tag"].id).newest
+    assert len(kept.runs) < 8
+    assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(100))
+    node.settle()
+    assert not kept.runs
 
 
 def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:

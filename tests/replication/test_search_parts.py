@@ -25,9 +25,9 @@ class Counting(Indexed):
     jobs = 0
     has_memory = True
 
-    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
-        found = super().at_hand(stream, offset) if self.has_memory else None
-        self.reads += found is not None
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        found = super().at_hand(stream, offset, bytes_max) if self.has_memory else []
+        self.reads += bool(found)
         return found
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:

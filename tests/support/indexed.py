@@ -192,8 +192,8 @@ class Indexed:
     def swaps(self) -> int:
         return self.applied.machine.recent.swaps
 
-    def at_hand(self, stream: Stream, offset: int) -> Batch | None:
-        return next(iter(self.applied.machine.recent.read(stream.id, offset, 1) or ()), None)
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        return self.applied.machine.recent.read(stream.id, offset, bytes_max) or []
 
     async def run(self, job: Callable[[], T]) -> T:
         return job()

@@ -1,0 +1,70 @@
+"""The entries of a btree index that are not in its tree yet, kept for searches; on the loop only.
+
+The indexer hands over what it has taken in. It lags by some milliseconds at best, so a search adds
+the records behind that by itself: then they are decoded once, not once for every condition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+from ...storage.batches.batch import Batch
+from ...storage.batches.record import StoredRecord
+from ...storage.errors import CorruptBatch
+from ...storage.indexes.leapfrog import Run
+from ...storage.indexes.tree_entries import split
+from ...storage.indexes.values import Source
+
+STEP_BYTES: Final = 64 << 10
+"""Uncompressed bytes that one search adds, at most: they are decoded on the event loop."""
+ENTRIES_MAX: Final = 100_000
+"""Entries beyond which searches add none: the indexer has stopped, or cannot keep up."""
+_MERGED_MAX: Final = 4_000
+"""Entries of a run that is still merged with the next one."""
+
+
+class Newest:
+    """Sorted runs of entries for the offsets from the tree's `through` to `end`."""
+
+    def __init__(self, source: Source, through: int) -> None:
+        self.runs: tuple[Run, ...] = ()
+        """Never changed in place: a search may be reading them on another thread."""
+        self.end = through
+        self._source = source
+
+    def add(self, start: int, end: int, entries: list[bytes]) -> None:
+        """Take the sorted entries of the records in `[start, end)`; any before those are gone."""
+        if end <= self.end:
+            return
+        if start < self.end:
+            entries = [each for each in entries if split(each).offset >= self.end]
+        runs = list(self.runs)
+        # Each run is at least twice as long as the next, so a look-up has few to bisect.
+        while runs and len(runs[-1].entries) <= 2 * len(entries) <= _MERGED_MAX:
+            entries = sorted([*runs.pop().entries, *entries])
+        self.runs, self.end = (*runs, Run(end, entries)), end
+
+    def add_batches(self, batches: Sequence[Batch]) -> None:
+        """Take the records from `end` on, as far as that is cheap."""
+        if sum(len(run.entries) for run in self.runs) > ENTRIES_MAX:
+            return
+        records: list[StoredRecord] = []
+        end, room = self.end, STEP_BYTES
+        for batch in batches:
+            if batch.next_offset <= end:
+                continue
+            if batch.base_offset > end or batch.size > room:
+                break
+            try:
+                body = batch.unpacked(room)
+                records += batch.records_from(end, body)
+            except CorruptBatch:  # also if it unpacks to too much
+                break
+            end, room = batch.next_offset, room - len(body)
+        self.add(self.end, end, sorted(self._source.entries(records)))
+
+    def committed(self, through: int) -> None:
+        """Drop the runs that the tree has now."""
+        self.runs = tuple(run for run in self.runs if run.end > through)
+        self.end = max(self.end, through)
