@@ -14,6 +14,7 @@ from ..disk.stream_files import StreamFiles
 from ..engine.engine import Engine
 from ..errors import Unreadable, check_range
 from ..runtime.runtime import WorkerThread
+from ..runtime.together import Together
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 
@@ -28,12 +29,14 @@ class BatchReads:
         self._engine: Engine
         self._machine: StateMachine
         self._files: StreamFiles
+        self._together: Together
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine's state and files from now on."""
         self._engine = engine
         self._machine = engine.machine
         self._files = engine.recovered.stream_files
+        self._together = Together(engine.runtime, WorkerThread.STREAMS)
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
         """Return whole batches from the one that holds `offset`: one, or as many as fit
@@ -107,6 +110,10 @@ class BatchReads:
 
         self._engine.runtime.run(WorkerThread.STREAMS, job, done)
         return await result
+
+    async def run_together(self, job: Callable[[], T]) -> T:
+        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+        return await self._together.run(job)
 
     @property
     def swaps(self) -> int:

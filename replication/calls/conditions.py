@@ -36,7 +36,7 @@ async def guard_of(
         query, start = searches.query(stream, condition.items), condition.after + 1
         # The condition's offset may lie ahead: a new leader has not applied everything yet.
         checked_to = max(stream.next_offset, start)
-        watches.append(Watch(stream, query.accepts, checked_to, part_index))
+        watches.append(Watch(stream, query.accepts, checked_to, part_index, query.may_be_in))
         found = await searches.first_match(stream, query, range(start, checked_to))
         if found is not None:
             raise condition_failed(found, part_index)

@@ -55,14 +55,21 @@ class Watch:
     """One condition on one stream."""
 
     def __init__(
-        self, stream: Stream, accepts: Accepts, checked_to: int, part_index: int | None = None
+        self,
+        stream: Stream,
+        accepts: Accepts,
+        checked_to: int,
+        part_index: int | None = None,
+        may_be_in: Callable[[bytes], bool] = lambda body: True,
     ) -> None:
+        """`may_be_in` returns False for an uncompressed body that need not be decoded."""
         self.stream = stream
         self.indexes = dict(stream.indexes)
         """The definitions by which the condition was understood."""
         self.part_index = part_index
         """Number of the append within its transaction; None outside of one."""
         self._accepts = accepts
+        self._may_be_in = may_be_in
         self._checked_to = checked_to
         """Offset below which no record breaks the condition; it may lie beyond the stream's end."""
 
@@ -80,18 +87,20 @@ class Watch:
         return Verdict.HOLDS
 
     def _first_in(self, batch: Batch) -> int | None:
-        found = filter(self._accepts, batch.records_from(self._checked_to))
+        body = bytes(batch.unpacked())
+        if not self._may_be_in(body):
+            return None
+        found = filter(self._accepts, batch.records_from(self._checked_to, body))
         return next((record.offset for record in found), None)
 
     def is_broken_by(self, append: AppendBatch) -> bool:
         """Return whether applying `append` would break the condition."""
         if append.stream != self.stream.name:
             return False
-        return any(
+        body = bytes(unpack(append.codec, append.body, BODY_BYTES_MAX))
+        return self._may_be_in(body) and any(
             self._accepts(StoredRecord(0, 0, key, value, headers or {}))
-            for key, value, headers, _ in decode_rows(
-                unpack(append.codec, append.body, BODY_BYTES_MAX)
-            )
+            for key, value, headers, _ in decode_rows(body)
         )
 
 

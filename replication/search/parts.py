@@ -45,6 +45,9 @@ class Reader(Protocol):
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
+    async def run_together(self, job: Callable[[], T]) -> T:
+        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams thread.
 

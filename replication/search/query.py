@@ -39,7 +39,7 @@ class Term:
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
-        return any(needle in body for needle in self._needles)
+        return any(map(body.__contains__, self._needles))
 
 
 class Query:
@@ -47,7 +47,8 @@ class Query:
 
     def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
         """`times` are the timestamps that a record may have, in ms; None: any."""
-        self._items = items
+        # People write the common term first, a type before a tag; the rare one rules out more.
+        self._items = [item[::-1] for item in items]
         self._times = times
 
     def accepts(self, record: StoredRecord) -> bool:
@@ -68,7 +69,13 @@ class Query:
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
-        return any(all(term.may_be_in(body) for term in item) for item in self._items)
+        for item in self._items:
+            for term in item:
+                if not term.may_be_in(body):
+                    break
+            else:
+                return True
+        return False
 
     def trees(self) -> list[TreeContent]:
         """Return the btree indexes of all terms."""

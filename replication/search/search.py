@@ -112,7 +112,7 @@ class Search(Scan):
             return matched
 
         try:
-            return await self._reader.run(job)
+            return await self._reader.run_together(job)
         except BadIndex:
             return None
 

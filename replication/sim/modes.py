@@ -48,6 +48,8 @@ class Mode:
     readers: int = 3
     consumers: int = 2
     claimers: int = 3
+    deciders: int = 3
+    """The number of clients with queries as conditions, if the mode `has_indexes`."""
     workers: int = 3
     duration_s: float = 30.0
     durability_share: float = 0.05
@@ -90,6 +92,7 @@ class Mode:
             is_made_again=self.initial_members is None and rng.random() < 0.2,
             workers=self.workers * rng.choice((0, 1)),
             is_restored=self.is_restored or (self.initial_members is None and rng.random() < 0.15),
+            deciders=self.deciders * rng.choice((0, 1)),
         )
 
 

@@ -22,6 +22,7 @@ from .clients.callers import STREAMS, Appender, StreamOwner
 from .clients.claimers import Claimer
 from .clients.consumers import Consumer
 from .clients.copiers import Copier
+from .clients.deciders import Decider
 from .clients.index_users import IndexUser
 from .clients.keyed_appenders import KeyedAppender
 from .clients.operators import Operator
@@ -145,6 +146,8 @@ class Simulation:
             yield Copier(world, Random(f"copier {seed}"), self._history)
         if world.mode.has_indexes:
             yield IndexUser(world, Random(f"indexes {seed}"))
+            for number in range(world.mode.deciders):
+                yield Decider(world, Random(f"decider {number} {seed}"), number)
         if world.mode.has_operator:
             yield Operator(world, Random(f"operator {seed}"))
             yield Remaker(world, Random(f"remaker {seed}"))

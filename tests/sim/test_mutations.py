@@ -31,6 +31,7 @@ SAMPLE = (
     "a search does not look at what the index lacks",
     "an index covers more than is in it",
     "indexes are not in the checkpoint",
+    "only the first element of an array is indexed",
     "a silent worker keeps its records for ever",
     "the leader leaves out a record",
     "the write-ahead log is not fsynced",

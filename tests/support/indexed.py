@@ -198,6 +198,9 @@ class Indexed:
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
+    async def run_together(self, job: Callable[[], T]) -> T:
+        return await self.run(job)
+
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         return self.files.read(stream.id, offset, 1)
 

@@ -43,6 +43,7 @@ TERMS = {
     "key": (b"k", b"k1", b"k3", b"k5", b"l"),
     "value:/n": (b"1", b"2.5", b"%d" % (2**60), b"%d" % (2**60 + 1), b"%d" % (2**60 + 3)),
     "value:/t": (b"", b"t", b"tt", b"ttt", b"u"),
+    "value:/l/*": (b"0", b"1", b"2", b"3"),
     "header:h": (b"", b"x", b"y"),
 }
 KEYS = 7
@@ -98,6 +99,7 @@ class IndexUser(Caller):
     def _record(self) -> Record:
         rng = self.rng
         value = {"n": rng.choice((1, 2.5, 2**60 + rng.randrange(3))), "t": "t" * rng.randrange(4)}
+        value["l"] = rng.choices(range(4), k=rng.randrange(4))
         return Record(
             None if rng.random() < 0.1 else json.dumps(value).encode(),
             b"k%d" % rng.randrange(KEYS),

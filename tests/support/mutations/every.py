@@ -12,6 +12,7 @@ from support.mutations import (  # noqa: F401
     jobs,
     log,
     members,
+    queries,
     restores,
     snapshots,
     versions,
