@@ -16,7 +16,7 @@ every member has introduced itself as one that knows it.
         whether it replaces an index on something else; workers say which jobs they begin; more jobs
         may be open, and more tokens be made; each stream has its own limit for groups' positions;
         leader epochs and the ids of Kafka's producers differ from those of earlier clusters;
-        negative offsets are kept; records may have 16 MiB;
+        negative offsets are kept; records may have 16 MiB; queries, and indexes on arrays;
         PutGroup, and commits that name their member: Kafka's groups outlive the leader;
         HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions
 """

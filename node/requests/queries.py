@@ -87,7 +87,8 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 500
     """Most records to return."""
     max_bytes: Annotated[int, Meta(ge=1, le=8 << 20)] = 1 << 20
-    """Approximate limit of the bytes scanned. At least one record is returned in any case."""
+    """Approximate limit of the bytes scanned, or returned if an index finds the `key`. At least one
+    record is returned in any case."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
     """Time to wait for a record at the end of the stream, in ms."""
     key: str | UnsetType = UNSET

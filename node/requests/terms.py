@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import base64
 import math
+from collections.abc import Iterable
+from itertools import chain
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -20,7 +22,7 @@ TERMS_MAX: Final = 16
 VALUES_MAX: Final = 100
 """Limit of one term's values."""
 VALUES_IN_ALL_MAX: Final = 2_000
-"""Limit of the values in one query: they are parsed on the event loop, and each needs a seek."""
+"""Limit of the values in one search or append: each is parsed on the event loop, and sought."""
 
 
 class Base64(msgspec.Struct, forbid_unknown_fields=True):
@@ -58,14 +60,20 @@ Items: TypeAlias = Annotated[list[Item], Meta(min_length=1, max_length=ITEMS_MAX
 
 def items_of(items: Items, field: str) -> AskedItems:
     """Return the query in the body's `field`, as the replica takes it. Raises Problem."""
-    asked = [
+    check_size([items], field)
+    return [
         [_term_of(term, f"{field}[{number}][{place}]") for place, term in enumerate(item)]
         for number, item in enumerate(items)
     ]
-    count = sum(len(term.values) for item in asked for term in item)
-    if count > VALUES_IN_ALL_MAX:
-        raise invalid(field, f"at most {VALUES_IN_ALL_MAX} values in all; came {count}")
-    return asked
+
+
+def check_size(queries: Iterable[Items], field: str) -> None:
+    """Raise Problem if the queries have too many values together; an empty item counts as one."""
+    count = 0
+    for item in chain.from_iterable(queries):
+        count += sum(len(term.among) if term.among else 1 for term in item) or 1
+        if count > VALUES_IN_ALL_MAX:
+            raise invalid(field, f"at most {VALUES_IN_ALL_MAX} values in all")
 
 
 def _term_of(term: Term, field: str) -> AskedTerm:

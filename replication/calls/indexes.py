@@ -16,6 +16,7 @@ from ..search.query_pages import AskedQuery, query_page
 from ..search.terms import Asked, Terms
 from ..state.commands import CreateIndex, DropIndex
 from ..state.index_definitions import IndexInfo, refusal_to_replace
+from ..types import ReadResult, StreamInfo
 from .conditions import check_query_level
 from .reads import Reads, lag_ms
 from .writes import Writes
@@ -40,6 +41,18 @@ class SearchResult:
     lag_ms: int
     types: dict[str, str]
     """The type that each of `eq`, `ge` and `lt` was taken for."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRead:
+    """One page of a key's records."""
+
+    result: ReadResult
+    """The stream as it was when the read began; none of its batches."""
+    records: list[StoredRecord]
+    size: int
+    """Bytes of the records' keys, values and headers."""
+    next_offset: int
 
 
 class Indexes:
@@ -201,15 +214,33 @@ class Indexes:
         return await self._reads.searches.newest(self._reads.find(stream), key, as_of)
 
     async def of_key(
-        self, stream: str, key: bytes, offsets: range, page: Page, *, is_descending: bool
-    ) -> int | None:
-        """Fill `page` with the key's records among `offsets`; return the next page's offset.
+        self,
+        stream: StreamInfo,
+        key: bytes,
+        offsets: range,
+        *,
+        limit: int,
+        bytes_max: int,
+        is_descending: bool,
+    ) -> KeyRead | None:
+        """Return a page of the key's records among `offsets`, by the stream's btree index on keys.
 
-        Returns None if the stream has no btree index on keys. Raises UnknownStream.
+        Returns None if it has none, and where an ordinary read would wait or be refused. Raises
+        UnknownStream, StreamReplaced.
         """
-        return await self._reads.searches.of_key(
-            self._reads.find(stream), key, offsets, page, is_descending=is_descending
+        found = self._reads.find(stream.name, stream.id)
+        offsets = range(offsets.start, min(offsets.stop, found.next_offset))
+        if not offsets or offsets.start < found.log_start_offset:
+            return None
+        result = await self._reads.read(stream.name, found.next_offset, bytes_max=1)
+        page = Page(limit, bytes_max)
+        next_offset = await self._reads.searches.of_key(
+            found, key, offsets, page, is_descending=is_descending
         )
+        # A search passes over what is trimmed while it waits, but a reader has to hear of it.
+        if next_offset is None or (offsets.start < found.log_start_offset and not is_descending):
+            return None
+        return KeyRead(result, page.records, page.size, next_offset)
 
     async def skip_absent(self, stream: str, key: bytes, offset: int) -> int:
         """Return the first offset from `offset` on that may have the key. UnknownStream."""

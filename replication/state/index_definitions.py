@@ -51,7 +51,7 @@ class IndexInfo:
     kind: str
     """`btree` or `bloom`."""
     on: str
-    """`key`, `header:NAME`, or `value:/json/pointer`."""
+    """`key`, `header:NAME`, `value:/json/pointer`; of arrays `header:NAME[]`, `value:/tags/*`."""
     state: str
     """`building` until it has caught up once, then `ready`."""
     coverage: float

@@ -203,14 +203,23 @@ def test_a_nightly_batch_takes_what_is_new_and_exits(cluster: CuteCluster) -> No
         assert python(cluster, program) == f"booked {order}\n"
 
 
+def test_a_course_is_decided_on_by_query(cluster: CuteCluster) -> None:
+    (program,) = programs("docs/queries.md")
+    assert python(cluster, program) == "ann joined\nbob joined\neve full\n"
+    type_session(cluster, "docs/queries.md")
+
+
 def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
-    *before, errors, of_shop, of_alice, newest, _tail = [c for c, _ in commands("docs/logs.md")]
+    *before, errors, of_shop, of_alice, both, newest, _tail = [
+        c for c, _ in commands("docs/logs.md")
+    ]
     for command in before:
         run(cluster, ["sh", "-c", command])
     (program,) = programs("docs/logs.md")
     python(cluster, program)
     (error,) = run(cluster, ["sh", "-c", errors]).splitlines()
     assert json.loads(error)["exception"].endswith("KeyError: 'pears'")
+    assert run(cluster, ["sh", "-c", both]).splitlines() == [error]
     entries = run(cluster, ["sh", "-c", newest]).splitlines()
     warning = {"service": "shop", "message": "no apples left", "customer": "alice"}
     assert [json.loads(entries[0]), entries[1]] == [warning, error]

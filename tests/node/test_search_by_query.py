@@ -194,6 +194,9 @@ async def test_what_is_not_understood_is_named(node, log: AsyncClient) -> None:
     ]:
         body = {"any": [[]], name: value}
         assert (await node.refused("POST", SEARCH, "invalid_request", json=body))["field"] == name
+    halves = [{"any": many[:11], "after": -1}] * 2
+    body = {"records": [{"value": ""}], "if": {"no_match": halves}}
+    await node.refused("POST", RECORDS, "invalid_request", json=body)
     body = {"records": [{"value": ""}], "if": {"no_match": TAG | {"any": [[]], "after": -1}}}
     await node.refused("POST", RECORDS, "invalid_request", json=body)
 

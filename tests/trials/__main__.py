@@ -39,7 +39,7 @@ LOADS = {
     "compaction": Load("loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"),
     "millions": Load("loads.millions", "--records 20000 --restarts 1 --reads 100"),
     "indexes": Load("loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"),
-    "conditions": Load("loads.events", "--records 5000 --rounds 1 --seconds 1"),
+    "conditions": Load("loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
     "aggregates": Load("loads.events", "--records 20000 --loads 50 --rounds 1"),
     "jobs": Load("loads.jobs", "--jobs 20000 --rounds 1"),
     "sends": Load("loads.appends", "--records 5000 --rounds 1"),

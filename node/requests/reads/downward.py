@@ -22,7 +22,7 @@ from ....storage.filesystem import Buffer
 from ..admission.context import Context
 from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing
-from .pages import Page, fill_by_index, first_offset, hold, offset_at, take_batches, take_records
+from .pages import Page, first_offset, hold, offset_at, page_by_index, take_batches, take_records
 
 
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
@@ -41,6 +41,9 @@ async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -
         await before_refusing(context)
         info = replica.reads.stream(info.name, info.id)
     replica.reads.check_offset(info.name, start)
+    offsets = range(max(replica.reads.find(info.name).log_start_offset, query.until or 0), start)
+    if (page := await page_by_index(context, info, query, offsets, query.max_bytes)) is not None:
+        return page
     # Of the stream as it is; none of its batches.
     result = await replica.reads.read(
         info.name, info.high_watermark, bytes_max=1, stream_id=info.id
@@ -67,13 +70,6 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
     low = page.result.log_start_offset
     if not isinstance(query.until, UnsetType):
         low = max(low, query.until)
-    offsets = range(low, page.start)
-    if (
-        key is not None
-        and offsets
-        and await fill_by_index(context, page, info, query, offsets, query.max_bytes)
-    ):
-        return
 
     async def read(offset: int, bytes_max: int) -> Sequence[Batch]:
         result = await replica.reads.read(name, offset, bytes_max=bytes_max, stream_id=info.id)

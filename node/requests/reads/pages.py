@@ -21,7 +21,6 @@ from ....common.headers import ShownHeaders, from_stored, in_json
 from ....common.moments import SECONDS_END, looks_like_seconds, parse_place
 from ....common.units import KiB
 from ....replication.errors import BeyondHighWatermark
-from ....replication.search import parts
 from ....replication.search.parts import size_of
 from ....replication.types import ReadResult, StreamInfo
 from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked, unplaced
@@ -137,7 +136,8 @@ async def read_page(
     """
     replica, start = context.live_replica(), first
     if (key := query.key_bytes) is not None:
-        if (page := await _page_by_index(context, stream, query, first, bytes_max)) is not None:
+        offsets = range(first, end_offset(query))
+        if (page := await page_by_index(context, stream, query, offsets, bytes_max)) is not None:
             return page
         start = await replica.indexes.skip_absent(stream.name, key, start)
         start = min(start, max(end_offset(query), first))
@@ -164,45 +164,22 @@ async def read_page(
     return page
 
 
-async def _page_by_index(
-    context: Context, stream: StreamInfo, query: ReadQuery, first: int, bytes_max: int
+async def page_by_index(
+    context: Context, stream: StreamInfo, query: ReadQuery, offsets: range, bytes_max: int
 ) -> Page | None:
-    """Return a page of the query's key from the index on keys; None without one, or at the end."""
-    reads = context.live_replica().reads
-    found = reads.find(stream.name, stream.id)
-    offsets = range(first, min(found.next_offset, end_offset(query)))
-    if not offsets or first < found.log_start_offset:
+    """Return a page of the query's key from the index on keys; None if the stream must be read."""
+    if (key := query.key_bytes) is None:
         return None
-    # Of the stream as it is; none of its batches.
-    result = await reads.read(stream.name, found.next_offset, bytes_max=1)
-    page = Page(result, [], first, first, 0)
-    if not await fill_by_index(context, page, stream, query, offsets, bytes_max):
-        return None
-    if first < found.log_start_offset:  # trimmed meanwhile: the ordinary read says so
-        context.answers.give_back(page.held_bytes)
-        return None
-    return page
-
-
-async def fill_by_index(
-    context: Context,
-    page: Page,
-    stream: StreamInfo,
-    query: ReadQuery,
-    offsets: range,
-    bytes_max: int,
-) -> bool:
-    """Give the page the records of the query's key; False if there is no index on keys."""
-    assert query.key_bytes is not None
-    room = parts.Page(query.limit, bytes_max)
-    next_offset = await context.live_replica().indexes.of_key(
-        stream.name, query.key_bytes, offsets, room, is_descending=query.order == "desc"
+    is_down = query.order == "desc"
+    found = await context.live_replica().indexes.of_key(
+        stream, key, offsets, limit=query.limit, bytes_max=bytes_max, is_descending=is_down
     )
-    if next_offset is None:
-        return False
-    hold(context, page, room.size + _RECORD_BYTES * len(room.records))
-    page.records, page.next_offset = room.records, next_offset
-    return True
+    if found is None:
+        return None
+    start = offsets.stop if is_down else offsets.start
+    page = Page(found.result, found.records, start, found.next_offset, 0)
+    hold(context, page, found.size + _RECORD_BYTES * len(found.records))
+    return page
 
 
 def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int:

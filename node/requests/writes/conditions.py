@@ -14,7 +14,7 @@ from ....replication.types import NoRecord
 from ....storage.indexes.values import TermType
 from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
-from ..terms import Items, items_of
+from ..terms import Items, check_size, items_of
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 """An offset after which no matching record may exist; -1: none at all."""
@@ -103,8 +103,9 @@ def records_excluded(condition: Condition) -> Iterator[NoRecord]:
             raise invalid("if.unchanged.key", "this field is needed")
         key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
         yield NoRecord.with_value(key or b"", unchanged.since)
-    for no_match in _listed(condition.no_match):
-        yield _no_record(no_match)
+    if isinstance(condition.no_match, list):
+        check_size((each.any for each in condition.no_match if each.any), "if.no_match")
+    yield from map(_no_record, _listed(condition.no_match))
 
 
 def _no_record(no_match: NoMatch) -> NoRecord:

@@ -11,6 +11,7 @@ import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, Unchanged
 from trials.tools.calls import fill
@@ -19,8 +20,10 @@ from trials.tools.trial import Trial
 
 STREAM = "events"
 INDEXES = {"key": "key", "type": "header:type", "tag": "header:tags[]"}
+TYPE = "Happened"
 WRITERS = 8
 BESIDE_RECORDS, BESIDE_EVERY_S = 20, 0.01
+BESIDE = ", beside 2,000 records/s"
 EVENTS = 100
 RATIO_MAX = 1.2
 LOAD_MS_MAX = 1.5
@@ -28,7 +31,7 @@ LOAD_MS_MAX = 1.5
 
 def event(name: str) -> Record:
     """Return an event of the aggregate `name`; the tag `all` is on every one."""
-    headers = {"type": "Happened", "tags": json.dumps(["all", name])}
+    headers = {"type": TYPE, "tags": json.dumps(["all", name])}
     return Record(os.urandom(50).hex().encode(), name.encode(), headers)
 
 
@@ -46,35 +49,40 @@ async def index_all(log: AsyncClient) -> None:
 
 
 async def conditions(
-    trial: Trial, records: int = 200_000, rounds: int = 7, seconds: float = 2.0
+    trial: Trial, records: int = 200_000, rounds: int = 5, seconds: float = 3.0, rate: int = 200
 ) -> None:
     """Three nodes, a stream with three indexes, and eight writers that append single events.
 
     Each event is the first of its aggregate, and its condition says so, over the whole stream. The
-    processor time is that of all nodes, for one append; beside other records it includes theirs,
-    so there the time that an append takes says more.
+    processor time is that of all nodes for one append, less what they take without the writers.
+    These append `rate` events a second together, at random moments; or flat out, in step, which
+    makes a plain append as cheap as it gets: eight share an entry. The bound is for the former.
     """
     names = (f"new-{number}" for number in itertools.count())
     kinds: dict[str, Callable[[str], dict[str, object]]] = {
         "plain": lambda name: {},
         "Unchanged": lambda name: {"only_if": Unchanged(name, -1)},
-        "a type and a tag": lambda name: {
-            "only_if": NoMatch.any({"type": "Happened", "tag": name})
-        },
+        "a type and a tag": lambda name: {"only_if": NoMatch.any({"type": TYPE, "tag": name})},
         "with a tag that all have": lambda name: {
-            "only_if": NoMatch.any([("type", "Happened"), ("tag", "all"), ("tag", name)])
+            "only_if": NoMatch.any([("type", TYPE), ("tag", name), ("tag", "all")])
         },
         "refused: if_offset": lambda name: {"if_offset": 0},
         "refused: a query": lambda name: {"only_if": NoMatch.any({"tag": "all"})},
     }
+    holding = [kind for kind in kinds if not kind.startswith("refused")]
 
-    async def write(options: Callable[[str], dict[str, object]], taken: list[float]) -> None:
-        end = time.monotonic() + seconds
-        while (began := time.monotonic()) < end:
-            name = next(names)
+    async def write(kind: str, pause_s: float, moments: Random) -> list[float]:
+        taken: list[float] = []
+        due = time.monotonic()
+        end = due + seconds
+        while (due := due + pause_s * moments.expovariate(1)) < end and time.monotonic() < end:
+            await asyncio.sleep(due - time.monotonic())
+            name, began = next(names), time.monotonic()
             with suppress(ConditionFailed):
-                await log.produce(STREAM, event(name), **options(name))
+                await log.produce(STREAM, event(name), **kinds[kind](name))
             taken.append(time.monotonic() - began)
+        await asyncio.sleep(end - time.monotonic())
+        return taken
 
     async def append_beside() -> None:
         async with asyncio.TaskGroup() as group:
@@ -83,12 +91,16 @@ async def conditions(
                 batch = [event(next(names)) for _ in range(BESIDE_RECORDS)]
                 group.create_task(log.produce(STREAM, batch))
 
-    async def one_round(suffix: str, chosen: Iterable[str]) -> None:
+    async def one_round(suffix: str, chosen: Iterable[str], pause_s: float) -> None:
+        await asyncio.sleep(seconds / 2)  # the indexes commit what came before
+        before = cpu_ms(pids)
+        await asyncio.sleep(seconds)
+        anyway = cpu_ms(pids) - before
         for kind in chosen:
-            taken: list[float] = []
             before = cpu_ms(pids)
-            await asyncio.gather(*(write(kinds[kind], taken) for _ in range(WRITERS)))
-            cost = {"processor ms": (cpu_ms(pids) - before) / len(taken)}
+            writers = (write(kind, pause_s, Random(number)) for number in range(WRITERS))
+            taken = [*itertools.chain(*await asyncio.gather(*writers))]
+            cost = {"processor ms": (cpu_ms(pids) - before - anyway) / len(taken)}
             trial.note(kind + suffix, cost | {"p50 ms": 1000 * statistics.median(taken)})
             if kind != "plain":
                 trial.compare(kind + suffix, "plain" + suffix)
@@ -98,18 +110,16 @@ async def conditions(
         await log.create_stream(STREAM)
         await fill(log, STREAM, range(records), lambda number: event(f"old-{number // 10}"))
         await index_all(log)
-        holding = [kind for kind in kinds if not kind.startswith("refused")]
         for _ in range(rounds):
-            await one_round("", kinds)
+            await one_round("", kinds, WRITERS / rate)
+            await one_round(", flat out", holding, 0.0)
             beside = asyncio.create_task(append_beside())
-            await one_round(", beside 2,000 records/s", holding)
+            await one_round(BESIDE, holding, WRITERS / rate)
             beside.cancel()
-    for row, columns in trial.rounds.items():
-        plain = trial.rounds["plain" + "".join(row.partition(", beside")[1:])]["processor ms"]
-        ratio = statistics.median(
-            a / b for a, b in zip(columns["processor ms"], plain, strict=True)
-        )
-        trial.expect(ratio <= RATIO_MAX, f"{row} costs {ratio:.2f} times a plain append")
+    for kind, suffix in itertools.product(holding, ("", BESIDE)):
+        ours, plain = (trial.rounds[each + suffix]["processor ms"] for each in (kind, "plain"))
+        ratio = statistics.median(a / b for a, b in zip(ours, plain, strict=True))
+        trial.expect(ratio <= RATIO_MAX, f"{kind}{suffix} costs {ratio:.2f} times a plain append")
 
 
 async def aggregates(
@@ -125,7 +135,7 @@ async def aggregates(
     ways: dict[str, Callable[[str], Awaitable[list[Record]]]] = {
         "by key": lambda name: log.read(STREAM, key=name),
         "by query": lambda name: matches({"tag": name}),
-        "by query, with a type": lambda name: matches({"tag": name, "type": "Happened"}),
+        "by query, with a type": lambda name: matches({"tag": name, "type": TYPE}),
     }
 
     async def matches(item: dict[str, str]) -> list[Record]:
