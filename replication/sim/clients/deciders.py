@@ -91,7 +91,7 @@ class Decider(Caller):
 
     def _items(self) -> Items:
         rng = self.rng
-        shapes = (["tag"], ["type", "tag"], ["type", "tag", "tag"], ["tag", "tag"], [])
+        shapes = (("tag",), ("type", "tag"), ("type", "tag", "tag"), ("tag", "tag"), ())
         return [
             [(name, rng.sample(VALUES[name], rng.choice((1, 1, 2)))) for name in shape]
             for shape in rng.choices(shapes, (3, 6, 6, 3, 1), k=rng.choice((1, 1, 2)))

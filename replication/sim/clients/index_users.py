@@ -99,9 +99,9 @@ class IndexUser(Caller):
     def _record(self) -> Record:
         rng = self.rng
         value = {"n": rng.choice((1, 2.5, 2**60 + rng.randrange(3))), "t": "t" * rng.randrange(4)}
-        value["l"] = rng.choices(range(4), k=rng.randrange(4))
+        listed = {"l": rng.choices(range(4), k=rng.randrange(4))}
         return Record(
-            None if rng.random() < 0.1 else json.dumps(value).encode(),
+            None if rng.random() < 0.1 else json.dumps(value | listed).encode(),
             b"k%d" % rng.randrange(KEYS),
             {"h": "x"} if rng.random() < 0.5 else {},
         )

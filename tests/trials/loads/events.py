@@ -25,6 +25,7 @@ WRITERS = 8
 BESIDE_RECORDS, BESIDE_EVERY_S = 20, 0.01
 BESIDE = ", beside 2,000 records/s"
 EVENTS = 100
+QUIET_MS_PER_S, QUIET_WITHIN_S = 20, 600
 RATIO_MAX = 1.2
 LOAD_MS_MAX = 1.5
 
@@ -41,11 +42,17 @@ def cpu_ms(pids: Iterable[int]) -> float:
     return sum(int((task / "schedstat").read_text().split()[0]) for task in tasks) / 1e6
 
 
-async def index_all(log: AsyncClient) -> None:
+async def index_all(log: AsyncClient, pids: list[int]) -> None:
+    """Create the indexes, and wait until the nodes have built them and checked them once."""
     for name, on in INDEXES.items():
         await log.create_index(STREAM, name, on)
-    while any(each.state != "ready" for each in await log.indexes(STREAM)):
-        await asyncio.sleep(0.2)
+    async with asyncio.timeout(QUIET_WITHIN_S):
+        while True:
+            before = cpu_ms(pids)
+            await asyncio.sleep(1)
+            is_quiet = cpu_ms(pids) - before < QUIET_MS_PER_S * len(pids)
+            if is_quiet and all(each.state == "ready" for each in await log.indexes(STREAM)):
+                return
 
 
 async def conditions(
@@ -109,7 +116,7 @@ async def conditions(
         pids = cluster.pids
         await log.create_stream(STREAM)
         await fill(log, STREAM, range(records), lambda number: event(f"old-{number // 10}"))
-        await index_all(log)
+        await index_all(log, pids)
         for _ in range(rounds):
             await one_round("", kinds, WRITERS / rate)
             await one_round(", flat out", holding, 0.0)
@@ -155,7 +162,7 @@ async def aggregates(
             numbers = range(first, min(first + batch, count * EVENTS))
             await log.produce(STREAM, [event(f"a-{number % count}") for number in numbers])
         await measure("by key, without an index", "by key", [0])
-        await index_all(log)
+        await index_all(log, pids)
         for _, way in itertools.product(range(rounds), ways):
             some = list(itertools.islice(unread, min(50, count // rounds // len(ways))))
             await measure(f"{way}, the first time", way, some)
