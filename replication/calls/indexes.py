@@ -225,7 +225,7 @@ class Indexes:
     ) -> KeyRead | None:
         """Return a page of the key's records among `offsets`, by the stream's btree index on keys.
 
-        Returns None if it has none, and where an ordinary read would wait or be refused. Raises
+        Returns None where an ordinary read does better, or would wait or be refused. Raises
         UnknownStream, StreamReplaced.
         """
         found = self._reads.find(stream.name, stream.id)

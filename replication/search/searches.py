@@ -64,11 +64,8 @@ class Searches:
         terms = Terms(asked, find_source(definition.on))
         if definition.kind == BLOOM and terms.eq is None:
             raise BadSearch("eq: a bloom index finds nothing else", field="eq")
-        at = (
-            None
-            if cursor is None
-            else checked_cursor(cursor, stream, definition.id, asked.digest())
-        )
+        digest = asked.digest()
+        at = None if cursor is None else checked_cursor(cursor, stream, definition.id, digest)
         page, end = Page(limit, bytes_max), stream.next_offset
         position: int | Hit | None
         if terms.eq is None:
@@ -85,7 +82,6 @@ class Searches:
                 position = await search.up(at.offset if at is not None else 0, end)
         if position is None:
             return page.records, None
-        digest = asked.digest()
         next_cursor = pack_cursor(stream.id, definition.id, digest, applied_index, position)
         return page.records, next_cursor
 
@@ -121,17 +117,18 @@ class Searches:
     ) -> int | None:
         """Fill `page` with the key's records among `offsets`, and return where to go on.
 
-        Returns None, and does nothing, if the stream has no btree index on keys.
+        Returns None, with an empty page, if a scan has to do it: there is no btree index on keys,
+        or it led only to records that compaction has removed.
         """
         if self._key_tree(stream) is None:
             self._tell_of_scan(stream, offsets.start, offsets.stop)
             return None
-        search = self.of(stream, Query([[self._key_term(stream, [text(key)])]]), page)
-        if is_descending:
-            end = await search.down(offsets.start, offsets.stop)
-            return offsets.start if end is None else end
-        start = await search.up(offsets.start, offsets.stop)
-        return offsets.stop if start is None else start
+        search = self._for_key(stream, key, page)
+        at = await (search.down if is_descending else search.up)(offsets.start, offsets.stop)
+        if at is None:
+            return offsets.start if is_descending else offsets.stop
+        # A key that was written a million times keeps its entries; its segments may be tiny by now.
+        return None if not page.records and offsets.start < stream.cleaned_until else at
 
     async def skip_absent(self, stream: Stream, key: bytes, offset: int) -> int:
         """Return the first offset from `offset` on that the key's filters do not rule out."""
@@ -202,8 +199,9 @@ class Searches:
                 extra={"stream": stream.name, "remedy": remedy},
             )
 
-    def _for_key(self, stream: Stream, key: bytes) -> Search:
-        return self.of(stream, Query([[self._key_term(stream, [text(key)])]]), _one_record())
+    def _for_key(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
+        query = Query([[self._key_term(stream, [text(key)])]])
+        return self.of(stream, query, page or _one_record())
 
     def _key_term(self, stream: Stream, keys: list[Value]) -> Term:
         tree = self._key_tree(stream)

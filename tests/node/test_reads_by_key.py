@@ -98,3 +98,17 @@ async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_ind
     assert [(each.levelno, each.remedy) for each in told] == (
         [] if has_index else [(logging.WARNING, "cute index create s by-key key")]
     )
+
+
+async def test_entries_of_compacted_records_cost_no_pages(node) -> None:
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.create_stream("s", {"cleanup.policy": "compact", "min.compaction.lag.ms": "1d"})
+        await indexed(node, log)
+        await log.produce("s", [Record(b"v", b"k7")] * 2_000)
+        await node.until(lambda: not node.replica.indexes.info("s", "by-key").lag)
+        assert len(await log.read("s", key="k7", limit=2_000)) == 2_000
+        await log.alter_stream("s", {"min.compaction.lag.ms": 0, "max.compaction.lag.ms": 100})
+        stream = node.replica.reads.find("s")
+        await node.until(lambda: stream.cleaned_until == 2_000 and node.replica.reads.swaps > 0)
+        page = await node.read("s", key="k7", offset=0, limit=10)
+        assert [record["offset"] for record in page["records"]] == [1_999]
