@@ -34,6 +34,7 @@ SAMPLE = (
     "only the first element of an array is indexed",
     "a silent worker keeps its records for ever",
     "the leader leaves out a record",
+    "a reader gets a link from memory",
     "the write-ahead log is not fsynced",
     "the term is not written down",
     "producers are not in the checkpoint",
