@@ -5,11 +5,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
-<<<<<<< HEAD
-LOADS  := memory catchup backup compaction millions indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour kafka-clients demo failovers applications
-=======
-LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour kafka-clients kafka-transactions demo failovers applications
->>>>>>> cc3e5fe04af8fa0f31f3b3bf9357c926b014b356
+LOADS  := memory catchup backup compaction millions indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour kafka-clients kafka-transactions demo failovers applications
 
 .PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours chaos mutations fuzz clean
 
