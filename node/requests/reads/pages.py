@@ -136,6 +136,9 @@ async def read_page(
     """
     replica, start = context.live_replica(), first
     if (key := query.key_bytes) is not None:
+        offsets = range(first, end_offset(query))
+        if (page := await page_by_index(context, stream, query, offsets, bytes_max)) is not None:
+            return page
         start = await replica.indexes.skip_absent(stream.name, key, start)
         start = min(start, max(end_offset(query), first))
     read = partial(replica.reads.read, stream.name, start, wait_ms=wait_ms, stream_id=stream.id)
@@ -158,6 +161,24 @@ async def read_page(
     except BaseException:
         context.answers.give_back(page.held_bytes)
         raise
+    return page
+
+
+async def page_by_index(
+    context: Context, stream: StreamInfo, query: ReadQuery, offsets: range, bytes_max: int
+) -> Page | None:
+    """Return a page of the query's key from the index on keys; None if the stream must be read."""
+    if (key := query.key_bytes) is None:
+        return None
+    is_down = query.order == "desc"
+    found = await context.live_replica().indexes.of_key(
+        stream, key, offsets, limit=query.limit, bytes_max=bytes_max, is_descending=is_down
+    )
+    if found is None:
+        return None
+    start = offsets.stop if is_down else offsets.start
+    page = Page(found.result, found.records, start, found.next_offset, 0)
+    hold(context, page, found.size + _RECORD_BYTES * len(found.records))
     return page
 
 

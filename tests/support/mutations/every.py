@@ -14,6 +14,7 @@ from support.mutations import (  # noqa: F401
     log,
     members,
     order,
+    queries,
     restores,
     snapshots,
     versions,
