@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import json
+import math
 import os
 import signal
 import sys
@@ -18,11 +19,15 @@ from contextlib import suppress
 from dataclasses import asdict, replace
 from importlib import import_module
 from shutil import rmtree
-from typing import NoReturn
+from typing import Final, NoReturn
 
 from .plan import Outcome, Plan, Verdict
 from .system import chance
 from .system.install import install, refuse_the_rest
+from .system.kernel import kernel
+
+WARM_UP_S: Final = 3.0
+"""Virtual time for which seed 0 is played first, to see which libraries the programs import."""
 
 _exit, _handle = os._exit, signal.signal  # the real ones
 
@@ -36,7 +41,7 @@ def main() -> None:
     gc.disable()  # when it collects would depend on more than the seed
     try:
         _prepare(plan)
-        _warm_up(json.loads(_play_in_fork(plan, 0, scratch))["imported"])
+        _warm_up(json.loads(_play_in_fork(plan, 0, scratch, WARM_UP_S))["imported"])
         for line in seeds:
             outcomes.write(_play_in_fork(plan, int(line), scratch) + b"\n")
     except Exception:
@@ -73,13 +78,13 @@ def _warm_up(imported: list[str]) -> None:
                 import_module(name)
 
 
-def _play_in_fork(plan: Plan, seed: int, scratch: str) -> bytes:
-    """Return the seed's outcome as JSON."""
+def _play_in_fork(plan: Plan, seed: int, scratch: str, until_s: float = math.inf) -> bytes:
+    """Return the seed's outcome as JSON; the play is broken off at the virtual time `until_s`."""
     os.makedirs(f"{scratch}/files")
     reading, writing = os.pipe()
     child = os.fork()
     if not child:
-        _play(plan, seed, scratch, writing)
+        _play(plan, seed, scratch, writing, until_s)
     os.close(writing)
     with open(reading, "rb") as pipe:
         answer = pipe.read()
@@ -89,7 +94,7 @@ def _play_in_fork(plan: Plan, seed: int, scratch: str) -> bytes:
     return answer or json.dumps(asdict(crash)).encode()
 
 
-def _play(plan: Plan, seed: int, scratch: str, answer: int) -> NoReturn:
+def _play(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> NoReturn:
     from .play import STUCK_S, Play
 
     imported: list[str] = []
@@ -107,6 +112,7 @@ def _play(plan: Plan, seed: int, scratch: str, answer: int) -> NoReturn:
         play = Play(plan, seed, report)
         _handle(signal.SIGALRM, play.look_for_progress)
         signal.setitimer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
+        kernel.scheduler.at(until_s, lambda: report(Outcome(seed, Verdict.VACUOUS)))
         play.run()
     except BaseException:
         report(Outcome(seed, Verdict.ERROR, f"the simulator failed:\n{traceback.format_exc()}"))

@@ -109,6 +109,8 @@ class Program:
 
 
 class ProgramProcess(Process):
+    counts_turns = True
+
     def __init__(self, program: Program) -> None:
         super().__init__(program.machine)
         self.program = program

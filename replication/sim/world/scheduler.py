@@ -35,6 +35,13 @@ class Scheduler:
         self._number += 1
         heappush(self._queue, (self.now + delay_s, self._number, step))
 
+    def skip_to(self, when: float) -> bool:
+        """Go on to `when` within the running step; return False if another step is due first."""
+        if self._queue and self._queue[0][0] <= when:
+            return False
+        self.now = when
+        return True
+
     def clear(self) -> None:
         """Drop all scheduled steps."""
         self._queue.clear()

@@ -26,7 +26,8 @@ _entropy: Final = random.Random(0)
 _seed: Final = random.Random.seed
 _build_class: Final = builtins.__build_class__
 _numbers: Final[dict[int, tuple[int, object]]] = {}
-"""The hash of each living `Numbered` object that was asked for one, and a reference, by id."""
+"""The hash of each living `Numbered` object that was hashed, and a reference, by address."""
+_address: Final = object.__hash__  # `id` would call the audit hook
 
 
 def reseed(seed: int) -> None:
@@ -53,16 +54,6 @@ def _in_ns(clock: Callable[..., float]) -> Callable[..., int]:
     return lambda *args: int(clock(*args) * 1e9)
 
 
-class _Builtin:
-    """A function that does not become a method when a class keeps it, like the one it replaces."""
-
-    def __init__(self, function: Callable[..., object]) -> None:
-        self._function = function
-
-    def __call__(self, *args: Any) -> object:
-        return self._function(*args)
-
-
 def _install_clocks() -> None:
     clocks: dict[str, Callable[..., Any]] = {"time": wall, "clock_gettime": _clock}
     clocks |= dict.fromkeys(("monotonic", "perf_counter", "process_time", "thread_time"), monotonic)
@@ -74,7 +65,8 @@ def _install_clocks() -> None:
     clocks["strftime"] = lambda form, at=None: strftime(form, at or time.localtime())
     clocks["asctime"] = lambda at=None: asctime(at or time.localtime())
     clocks["sleep"] = kernel.sleep
-    vars(time).update({name: _Builtin(clock) for name, clock in clocks.items()})
+    # Like the functions that they replace, these must not become methods when a class keeps them.
+    vars(time).update({name: staticmethod(clock) for name, clock in clocks.items()})
     utc = datetime.UTC
     _change_builtin(
         datetime.datetime,
@@ -104,20 +96,21 @@ class Numbered:
     __slots__ = ()
 
     def __hash__(self) -> int:
-        if id(self) not in _numbers:
-            inherited = super().__hash__
-            if getattr(inherited, "__objclass__", None) is not object:  # a mixin before `str`
-                return inherited()
+        if known := _numbers.get(_address(self)):
+            return known[0]
+        inherited = super().__hash__
+        if getattr(inherited, "__objclass__", None) is not object:  # a mixin before `str`
+            return inherited()
         return _number_of(self)
 
 
 def _number_of(thing: object) -> int:
-    key = id(thing)
+    key = _address(thing)
     if key not in _numbers:
         try:
             reference: object = weakref.ref(thing, lambda _: _numbers.pop(key))
         except TypeError:
-            reference = thing  # it must live on, or another object would get its id
+            reference = thing  # it must live on, or another object would get its address
         _numbers[key] = kernel.number(), reference
     return _numbers[key][0]
 
@@ -151,7 +144,7 @@ def _build_numbered(body: Any, name: str, /, *bases: Any, **options: Any) -> Any
 
 def install() -> None:
     _install_clocks()
-    urandom = _Builtin(_entropy.randbytes)
+    urandom = _entropy.randbytes
     vars(os).update(urandom=urandom, getpid=lambda: kernel.process.pid)
     random.Random.seed = _seed_anew  # type: ignore[method-assign]
     vars(random).update(_urandom=urandom, seed=vars(random)["_inst"].seed)

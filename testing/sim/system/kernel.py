@@ -7,15 +7,16 @@ killed process is never resumed and never collected, so not even its `finally` b
 from __future__ import annotations
 
 import math
-import sys
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any, Final, NoReturn
+from typing import Any, Final, NoReturn, TypeVar
 
 from greenlet import getcurrent, greenlet
 
 from ....replication.sim.world.scheduler import Scheduler, Trace
+
+T = TypeVar("T")
 
 CLOCK_READ_S: Final = 1e-6
 """Time that reading a clock takes, so that loops which poll the clock end."""
@@ -57,6 +58,9 @@ class Machine:
 class Process:
     """One life of a program on a machine. Subclasses observe it through the `on_…` methods."""
 
+    counts_turns = False
+    """True if `take_turn` must see every wait, even one during which nothing else happens."""
+
     def __init__(self, machine: Machine) -> None:
         self.machine = machine
         self.pid = 1000 + len(kernel.processes)
@@ -73,8 +77,9 @@ class Process:
 
     def now(self) -> float:
         """Return the virtual time; each reading is later than the one before."""
-        self._time = max(kernel.scheduler.now, self._time + CLOCK_READ_S)
-        return self._time
+        now, least = kernel.scheduler.now, self._time + CLOCK_READ_S
+        now = self._time = now if now > least else least  # `max` takes twice as long
+        return now
 
     def spawn(self, work: Callable[[], object], *, is_daemon: bool = False) -> Fiber:
         """Start a thread. `work` must not raise."""
@@ -129,9 +134,11 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
         self._work = work
         self._turn = 0
         """Count of turns: a wake-up that was meant for an earlier wait is ignored."""
+        self._deadline = math.inf
+        self._alarm_at = math.inf
+        """Time of the earliest alarm that is scheduled; most waits end early, and so share one."""
 
     def run(self) -> None:
-        sys.set_asyncgen_hooks(None, None)
         self._work()
         self.has_ended = True
         self.process.fibers.remove(self)
@@ -143,11 +150,25 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
 
     def wait(self, deadline: float) -> None:
         """Let others run until `wake` or the virtual time `deadline`, which may be infinite."""
-        if deadline != math.inf:
-            kernel.scheduler.at(deadline, partial(self._resume, self._turn))
-        hooks = sys.get_asyncgen_hooks()  # they belong to the thread, and greenlet shares them
+        self._deadline = deadline
+        if deadline < self._alarm_at:
+            self._set_alarm()
         kernel.main.switch()
-        sys.set_asyncgen_hooks(*hooks)
+        self._deadline = math.inf
+
+    def _set_alarm(self) -> None:
+        self._alarm_at = self._deadline
+        kernel.scheduler.at(self._deadline, self._ring)
+
+    def _ring(self) -> None:
+        now = kernel.scheduler.now
+        if self._alarm_at > now:  # an earlier alarm has taken this one's place
+            return
+        self._alarm_at = math.inf
+        if self._deadline <= now:
+            self._resume(self._turn)
+        elif self._deadline != math.inf:
+            self._set_alarm()
 
     def _resume(self, turn: int) -> None:
         process = self.process
@@ -176,18 +197,19 @@ class Signal:
 
     def wait_for(self, is_met: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until `is_met()`; return False if `timeout_s` has passed first."""
-        if is_met():
-            return True
+        return bool(is_met() or self.wait(is_met, timeout_s))
+
+    def wait(self, look: Callable[[], T], timeout_s: float | None) -> T:
+        """Wait for a change after which `look()` is true, or `timeout_s`; return the last look."""
         fiber = kernel.fiber()
         deadline = math.inf if timeout_s is None else fiber.process.now() + timeout_s
         while True:
             self._waiting[fiber.ident] = fiber
             fiber.wait(deadline)
             self._waiting.pop(fiber.ident, None)
-            if is_met():
-                return True
-            if kernel.scheduler.now >= deadline:
-                return False
+            found = look()
+            if found or kernel.scheduler.now >= deadline:
+                return found
 
 
 class Kernel:
@@ -229,6 +251,8 @@ class Kernel:
             raise ValueError("sleep length must be non-negative")
         fiber = self.fiber()
         deadline = fiber.process.now() + seconds
+        if not fiber.process.counts_turns and self.scheduler.skip_to(deadline):
+            return
         fiber.wait(deadline)
         while self.scheduler.now < deadline:
             fiber.wait(deadline)

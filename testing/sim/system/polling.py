@@ -61,11 +61,13 @@ class Epoll:
         """Return descriptors and their events; wait `timeout` seconds for some, if it is >= 0."""
         if not self._watched and timeout == 0:  # `selectors` tries this when it is imported
             return []
-        if timeout == 0 or self._ready():
+        if timeout == 0 or (self._maybe_ready and self._ready()):
             kernel.sleep(POLL_S)
+            ready = self._ready()
         else:
-            self._changed.wait_for(self._ready, None if timeout is None or timeout < 0 else timeout)
-        ready = self._ready()
+            ready = self._changed.wait(
+                self._ready, None if timeout is None or timeout < 0 else timeout
+            )
         if 0 < maxevents < len(ready):
             del ready[maxevents:]
             for descriptor, _ in ready:  # the others come first next time
@@ -74,7 +76,7 @@ class Epoll:
 
     def _note(self, descriptor: int) -> None:
         endpoint, wanted = self._watched[descriptor]
-        if endpoint.events() & wanted:
+        if endpoint.events(wanted):
             self._maybe_ready[descriptor] = None
             self._changed.notify()
 
@@ -82,7 +84,7 @@ class Epoll:
         ready = []
         for descriptor in list(self._maybe_ready):
             endpoint, wanted = self._watched[descriptor]
-            if events := endpoint.events() & wanted:
+            if events := endpoint.events(wanted):
                 ready.append((descriptor, events))
             else:
                 del self._maybe_ready[descriptor]

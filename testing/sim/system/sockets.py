@@ -110,7 +110,7 @@ class Socket:
 
     def getpeername(self) -> Address:
         endpoint = self._endpoint
-        if endpoint.state is not State.OPEN:
+        if endpoint.state != State.OPEN:
             raise _error(errno.ENOTCONN)
         return endpoint.remote or endpoint.local
 
@@ -130,13 +130,13 @@ class Socket:
     def connect(self, address: Address) -> None:
         self._check_is_tcp()
         endpoint = self._endpoint
-        if endpoint.state is State.NEW:
+        if endpoint.state == State.NEW:
             endpoint.connect(address)
             if self._timeout == 0:
                 raise _error(errno.EINPROGRESS)
             self._wait(select.POLLOUT)
-        elif endpoint.state is not State.BROKEN:
-            raise _error(errno.EALREADY if endpoint.state is State.CONNECTING else errno.EISCONN)
+        elif endpoint.state != State.BROKEN:
+            raise _error(errno.EALREADY if endpoint.state == State.CONNECTING else errno.EISCONN)
         self._raise_pending()
 
     def connect_ex(self, address: Address) -> int:
@@ -148,7 +148,7 @@ class Socket:
 
     def shutdown(self, how: int) -> None:
         endpoint = self._endpoint
-        if endpoint.state is not State.OPEN:
+        if endpoint.state != State.OPEN:
             raise _error(errno.ENOTCONN)
         if how != socket.SHUT_WR:
             endpoint.has_ended = True
@@ -189,10 +189,10 @@ class Socket:
     def send(self, data: bytes, flags: int = 0) -> int:
         self._raise_pending()
         endpoint = self._endpoint
-        if not endpoint.is_shut and endpoint.state is not State.NEW:
+        if not endpoint.is_shut and endpoint.state != State.NEW:
             self._wait(select.POLLOUT)
             self._raise_pending()
-        if endpoint.is_shut or endpoint.state is not State.OPEN:
+        if endpoint.is_shut or endpoint.state != State.OPEN:
             raise _error(errno.EPIPE)
         taken = bytes(memoryview(data).cast("B")[: endpoint.room()]) if len(data) else b""
         if taken:
@@ -211,7 +211,7 @@ class Socket:
         kernel.refuse("UDP is not simulated: turn off what sends it, or use TCP")
 
     def recv(self, size: int, flags: int = 0) -> bytes:
-        if self._endpoint.state is State.NEW:
+        if self._endpoint.state == State.NEW:
             raise _error(errno.ENOTCONN)
         endpoint = self._wait(select.POLLIN)
         if not endpoint.received and not endpoint.has_ended:
@@ -227,12 +227,12 @@ class Socket:
     def _wait(self, event: int) -> Endpoint:
         """Return the endpoint once it has `event`, or raise as the socket's timeout demands."""
         endpoint = self._endpoint
-        if endpoint.events() & event:
+        if endpoint.events(event):
             return endpoint
         if self._timeout == 0:
             raise _error(errno.EAGAIN)
         if not endpoint.changed.wait_for(
-            lambda: endpoint.events() & event or endpoint.state is State.CLOSED, self._timeout
+            lambda: endpoint.events(event) or endpoint.state == State.CLOSED, self._timeout
         ):
             raise TimeoutError("timed out")
         return self._endpoint

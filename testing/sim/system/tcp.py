@@ -59,13 +59,10 @@ def address_of(host: str) -> str:
     return machines[host.lower()].address
 
 
-class State(Enum):
-    NEW = auto()
-    LISTENING = auto()
-    CONNECTING = auto()
-    OPEN = auto()
-    BROKEN = auto()
-    CLOSED = auto()
+class State:
+    """A socket's states; no Enum, whose members take long to look up before Python 3.12."""
+
+    NEW, LISTENING, CONNECTING, OPEN, BROKEN, CLOSED = range(6)
 
 
 class Flag(Enum):
@@ -113,14 +110,14 @@ class Endpoint:
 
     # ---- what programs ask
 
-    def events(self) -> int:
-        """Return the poll events that are pending."""
-        if self.state is State.OPEN:
-            readable = select.POLLIN if self.received or self.has_ended else 0
-            return readable | (select.POLLOUT if self.room() else 0)
-        if self.state is State.BROKEN:
-            return select.POLLIN | select.POLLOUT | select.POLLHUP
-        return select.POLLIN if self.accepted else 0
+    def events(self, wanted: int) -> int:
+        """Return those of the `wanted` poll events that are pending."""
+        if self.state == State.OPEN:
+            readable = wanted & select.POLLIN if self.received or self.has_ended else 0
+            return readable | (select.POLLOUT if wanted & select.POLLOUT and self.room() else 0)
+        if self.state == State.BROKEN:
+            return wanted & (select.POLLIN | select.POLLOUT | select.POLLHUP)
+        return wanted & select.POLLIN if self.accepted else 0
 
     def room(self) -> int:
         unread = len(self._other.received) if self._other is not None else 0
@@ -132,7 +129,7 @@ class Endpoint:
         self.local = (address[0] or ANY, address[1] or 32_768 + kernel.number() % 28_000)
 
     def listen(self) -> None:
-        if self.state is not State.LISTENING:
+        if self.state != State.LISTENING:
             self.bind(self.local)
             self.state = State.LISTENING
             _listeners[self._machine.name, self.local[1]] = self
@@ -186,13 +183,13 @@ class Endpoint:
     def close(self) -> None:
         state, self.state = self.state, State.CLOSED
         self._process.held.pop(self.close, None)
-        if state is State.LISTENING:
+        if state == State.LISTENING:
             del _listeners[self._machine.name, self.local[1]]
             for endpoint in self.accepted:
                 endpoint.close()
-        elif state is State.CONNECTING or (state is State.OPEN and self._aborts()):
+        elif state == State.CONNECTING or (state == State.OPEN and self._aborts()):
             self._emit(Flag.RST)
-        elif state is State.OPEN:
+        elif state == State.OPEN:
             self.shut()
         self.received.clear()
         self._notify()
@@ -231,7 +228,7 @@ class Endpoint:
         else:
             waited_s = kernel.scheduler.now - packet.sent_at
             left_s = (self._option("TCP_USER_TIMEOUT", 0) / 1000 or GIVE_UP_S) - waited_s
-            if left_s > 0 and not (packet.content is Flag.SYN and self.state is State.CLOSED):
+            if left_s > 0 and not (packet.content is Flag.SYN and self.state == State.CLOSED):
                 pause_s = min(waited_s + RESEND_S, RESEND_S_MAX, left_s + 0.001)
                 kernel.scheduler.after(pause_s, self._arrive)
                 return
@@ -284,14 +281,14 @@ class Endpoint:
 
     def _probe(self, misses: int) -> None:
         other = self._other
-        if self.state is not State.OPEN or other is None:
+        if self.state != State.OPEN or other is None:
             return
         if not self._machine.reaches(self._target):
             if misses >= self._option("TCP_KEEPCNT", 9):
                 self._break(errno.ETIMEDOUT)
             again_s = self._option("TCP_KEEPINTVL", 75)
             kernel.scheduler.after(again_s, partial(self._probe, misses + 1))
-        elif other.state is not State.OPEN and not other._way and not self.has_ended:
+        elif other.state != State.OPEN and not other._way and not self.has_ended:
             self._break(errno.ECONNRESET)
         else:
             kernel.scheduler.after(self._option("TCP_KEEPIDLE", 7200), partial(self._probe, 0))

@@ -8,7 +8,8 @@ from __future__ import annotations
 import sys
 import threading
 import traceback
-from typing import Any, Self
+from contextlib import suppress
+from typing import Any, Final, NamedTuple, Self
 
 from greenlet import getcurrent
 
@@ -133,7 +134,46 @@ def _is_alive(thread: Any) -> bool:
     return not thread._fiber.has_ended if hasattr(thread, "_fiber") else thread is _outside_thread
 
 
+class _Hooks(NamedTuple):
+    """A thread's hooks for asynchronous generators; greenlets would share the real ones."""
+
+    firstiter: Any = None
+    finalizer: Any = None
+
+
+_hooks: Final[dict[int, _Hooks]] = {}
+"""Hooks by thread id."""
+_finalizers: Final[dict[int, Any]] = {}
+"""By a generator's id, the finalizer of the thread that began it."""
+
+
+def _get_hooks() -> _Hooks:
+    return _hooks.get(get_ident(), _Hooks())
+
+
+def _set_hooks(*hooks: Any, **named: Any) -> None:
+    _hooks[get_ident()] = _get_hooks()._replace(
+        **dict(zip(_Hooks._fields, hooks, strict=False)), **named
+    )
+
+
+def _begin_generator(generator: object) -> None:
+    firstiter, _finalizers[id(generator)] = _get_hooks()
+    if firstiter is not None:
+        firstiter(generator)
+
+
+def _finalize_generator(generator: Any) -> None:
+    if (finalizer := _finalizers.pop(id(generator), None)) is not None:
+        finalizer(generator)
+    else:
+        with suppress(StopIteration):
+            generator.aclose().send(None)
+
+
 def install() -> None:
+    sys.set_asyncgen_hooks(_begin_generator, _finalize_generator)
+    vars(sys).update(get_asyncgen_hooks=_get_hooks, set_asyncgen_hooks=_set_hooks)
     vars(threading).update(
         Lock=Lock,
         _allocate_lock=Lock,
