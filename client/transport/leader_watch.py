@@ -10,7 +10,8 @@ An attempt is given up, to be repeated elsewhere, when
 - another node names another leader, of a newer term than was known when the attempt was sent: the
   node asked leads no more, or forwarded the attempt to one that does not;
 - the node asked is silent for a while, and another node answers. A write waits longer for a node
-  that still leads: any other node would forward it there.
+  that still leads: any other node would forward it there;
+- a page or a long poll is overdue, and the leader does not hear that node either.
 
 A leader that answers anything else is waited for: repeating what it is working on only adds to its
 load. A subscriber waits for its next page in the same way.
@@ -20,7 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
@@ -39,6 +40,8 @@ SILENT_S = 1.0
 """Silence after which a node is left for another one."""
 LEADER_SILENT_S = 2.0
 """Silence after which a write leaves a node, as long as no other node leads."""
+UNHEARD_MS = 500
+"""Time without a word to the leader after which a node counts as gone for those who read there."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 ANSWER_S = 5.0
@@ -57,6 +60,8 @@ class Waiting:
     writes: bool
     give_up: Callable[[str], None]
     """A function that ends the attempt, given the reason."""
+    is_held: bool = False
+    """True if the node only waited for records, so that leaving it wastes no work."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +72,8 @@ class View:
     term: int
     leader: str | None
     """Base URL of the leader, as far as that node knows."""
+    unheard: Collection[str | None] = ()
+    """Base URLs of the nodes that it has not heard for `UNHEARD_MS`."""
 
 
 def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
@@ -76,6 +83,8 @@ def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -
     other_leads = view.leader is not None and view.leader != waiting.node
     if other_leads and view.term > waiting.term > 0:
         return f"{view.leader} leads now"
+    if waiting.is_held and view.node == view.leader and waiting.node in view.unheard:
+        return "the leader does not hear it either"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
     return f"not a word within {silent_s:.1f} s" if silent_s >= patience_s else None
@@ -112,7 +121,9 @@ class LeaderWatch:
         the reason if waiting is in vain.
         """
         since = monotonic() + hold_s
-        waiting = Waiting(node, since, self._endpoints.term, writes, give_up)
+        waiting = Waiting(
+            node, since, self._endpoints.term, writes, give_up, hold_s > 0 and not writes
+        )
         self._waiting[waiting] = None
         self._look_by(since + WAITED_S)
         try:
@@ -171,7 +182,9 @@ class LeaderWatch:
         self._endpoints.is_there(node, now, is_lonely=is_lonely)
         if info is not None:
             self._learn(info)
-            self._judge(View(node, info.term, _leader_in(info)), now)
+            gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= UNHEARD_MS]
+            unheard = [_url_in(info, each) for each in gone]
+            self._judge(View(node, info.term, _url_in(info, info.leader), unheard), now)
             self._look_around(now)  # the view may list new nodes
 
     def _judge(self, view: View, now: float) -> None:
@@ -191,8 +204,8 @@ class LeaderWatch:
         await asyncio.gather(*asking, return_exceptions=True)
 
 
-def _leader_in(info: ClusterInfo) -> str | None:
-    url = next((node.http for node in info.nodes if node.id == info.leader), None)
+def _url_in(info: ClusterInfo, name: str | None) -> str | None:
+    url = next((node.http for node in info.nodes if node.id == name), None)
     try:
         return base_url(url or "")
     except ValueError:

@@ -67,7 +67,7 @@ UNFOLLOW: Final = 8
 TOKEN: Final = 9
 
 CREDIT_MAX: Final = 16 * MiB
-BEAT_S: Final = 1.0
+BEAT_S: Final = 0.75
 """Longest time without a page; an empty one is sent then."""
 
 FRAME: Final = struct.Struct("<IIB")

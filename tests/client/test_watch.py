@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -63,6 +64,14 @@ def test_a_write_waits_longer_for_the_leader_than_a_read() -> None:
 
 def test_a_node_may_hold_a_long_poll_back() -> None:
     assert not leaves(View(B, 4, B), since=130.0)
+
+
+def test_an_overdue_page_is_given_up_if_the_leader_does_not_hear_the_node_either() -> None:
+    page = replace(waiting(writes=False), is_held=True)
+    assert reason_to_leave(page, View(B, 3, B, [A]), 0.0, page.since)
+    assert not reason_to_leave(page, View(B, 3, B), 0.0, page.since)
+    assert not reason_to_leave(page, View(B, 3, None, [A]), 0.0, page.since)
+    assert not reason_to_leave(waiting(writes=False), View(B, 3, B, [A]), 0.0, page.since)
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ async def test_a_node_greets_and_answers_an_append_with_its_receipt(node) -> Non
             "frame_bytes_max": 8 * MIB + 64 * KIB,
             "requests_max": 1024,
             "cluster": node.replica.status.cluster_id,
-            "beat_ms": 1000,
+            "beat_ms": 750,
         }
         end.send(append(7, batch(b"a", b"b")))
         answer = await end.frame()
