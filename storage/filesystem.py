@@ -100,7 +100,7 @@ class FileSystem(Protocol):
         ...
 
     def make_folder(self, path: str) -> None:
-        """Create a folder and its parents; one that is there is left alone."""
+        """Create a folder, if it is missing, and durably its parents; the caller syncs its name."""
         ...
 
     def rename(self, source: str, target: str) -> None:

@@ -152,7 +152,7 @@ def sim(
 
 
 def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
-    for library in ("greenlet",) if app else ("greenlet", "aiokafka"):
+    for library in ("greenlet",) if app else ("greenlet", "aiokafka", "kafka"):
         if find_spec(library) is None:
             raise click.UsageError(f"this needs {library}: install the package with its extra sim")
     try:
@@ -163,7 +163,7 @@ def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     for name in map(str.strip, (faults or "all").split(",")):
         if name not in ("all", "none", *FAULTS):
             raise click.UsageError(f"--faults: {name!r} is none of all, none, {', '.join(FAULTS)}")
-        names += {"all": USUAL_FAULTS, "none": []}.get(name, [name])
+        names += {"all": USUAL_FAULTS if app else list(FAULTS), "none": []}.get(name, [name])
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 

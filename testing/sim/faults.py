@@ -16,7 +16,7 @@ from typing import Final
 from ...client.async_client import AsyncClient
 from ...client.errors import CuteError
 from .nodes import Cluster, Node
-from .plan import REPLACEMENTS
+from .plan import LASTING_FAULTS
 from .programs import Program
 from .system import tcp
 from .system.kernel import Machine, Process, kernel
@@ -36,14 +36,11 @@ DOWNTIME_S: Final = 1.0
 
 
 class Faults:
-    def __init__(
-        self, cluster: Cluster, programs: list[Program], allowed: list[str], chance: Random
-    ) -> None:
+    def __init__(self, cluster: Cluster, programs: list[Program], chance: Random) -> None:
         self.count = 0
         self._cluster = cluster
         self._programs = programs
         self._chance = chance
-        self._allowed = allowed
         self._begin_until = 0.0
         self._last_until = 0.0
         self._operator = Process(tcp.add_machine("operator", "127.0.3.2"))
@@ -52,15 +49,15 @@ class Faults:
     def have_ended(self) -> bool:
         return kernel.scheduler.now > max(self._begin_until, self._last_until)
 
-    def begin(self, seconds: float) -> None:
-        """Inject faults for so long; the last ones may last longer."""
+    def begin(self, names: list[str], seconds: float) -> None:
+        """Inject the faults of these names for so long; the last ones may last longer."""
         chance = self._chance
         self._begin_until = kernel.scheduler.now + seconds
         kernel.scheduler.at(self._begin_until, self._spare_programs)
-        of_programs = [kind for kind in self._allowed if kind.endswith(("-program", "-clients"))]
-        of_nodes = [kind for kind in self._allowed if kind not in (*of_programs, *REPLACEMENTS)]
-        if replacements := [kind for kind in self._allowed if kind in REPLACEMENTS]:
-            first = partial(self._plan_replacement, chance.choice(replacements))
+        of_programs = [kind for kind in names if kind.endswith(("-program", "-clients"))]
+        of_nodes = [kind for kind in names if kind not in (*of_programs, *LASTING_FAULTS)]
+        if lasting := [kind for kind in names if kind in LASTING_FAULTS]:
+            first = partial(self._plan_lasting, chance.choice(lasting))
             kernel.scheduler.after(chance.uniform(0.1, 0.5) * seconds, first)
         for allowed, gaps_s in ((of_nodes, (1.0, 2.0, 4.0)), (of_programs, (0.5, 1.0, 2.0))):
             kinds = [kind for kind in allowed if chance.random() < KIND_SHARE] or allowed
@@ -77,13 +74,22 @@ class Faults:
 
         kernel.scheduler.after(self._chance.expovariate(1 / gap_s), strike_and_go_on)
 
-    def _plan_replacement(self, kind: str) -> None:
-        """Take the backup, if `kind` needs one, and replace the cluster a little later."""
-        replace = self._cluster.backup() if kind == "restore" else self._cluster.make_anew
-        if replace is None:
-            if kernel.scheduler.now < self._begin_until:
-                kernel.scheduler.after(0.5, partial(self._plan_replacement, kind))
-            return
+    def _plan_lasting(self, kind: str) -> None:
+        """Begin the fault as soon as the cluster is fit for it."""
+        cluster = self._cluster
+        if kind == "make-anew":
+            self._replace_soon(kind, cluster.make_anew)
+        elif kind == "restore" and (restore := cluster.backup()):
+            self._replace_soon(kind, restore)
+        elif kind == "lose-node" and cluster.is_whole():
+            node = self._chance.choice(cluster.nodes)
+            node.is_lost = True
+            node.kill(power=self._chance.random() < 0.5)
+            self._tell(f"{kind}: {node.id} is gone for good", kernel.scheduler.now)
+        elif kernel.scheduler.now + 0.5 < self._begin_until:
+            kernel.scheduler.after(0.5, partial(self._plan_lasting, kind))
+
+    def _replace_soon(self, kind: str, replace: Callable[[], None]) -> None:
         at = kernel.scheduler.now + self._chance.uniform(0.0, REPLACEMENT_S)
         if kind == "restore":
             kernel.tell("restore: the backup is taken", "FAULT")
@@ -155,7 +161,7 @@ class Faults:
 
     def _operate(self, act: Callable[[AsyncClient], Awaitable[object]]) -> None:
         async def operate() -> None:
-            async with AsyncClient(self._cluster.urls) as log:
+            async with AsyncClient(self._cluster.urls, token=self._cluster.root_token) as log:
                 with suppress(CuteError):  # another fault came in between
                     await act(log)
 

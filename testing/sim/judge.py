@@ -10,6 +10,7 @@ from typing import Final
 from ...client.async_client import AsyncClient
 from ...client.errors import CuteError, UnknownStream
 from ...client.sync_client import Client
+from .nodes import Cluster
 from .programs import Program, is_own, own_line
 from .scenario import Check
 from .system.kernel import NotSimulated, kernel
@@ -43,7 +44,7 @@ def in_words(error: BaseException) -> str:
 class Judge:
     def __init__(
         self,
-        urls: list[str],
+        cluster: Cluster,
         programs: list[Program],
         always: list[Check],
         eventually: list[Check],
@@ -51,8 +52,8 @@ class Judge:
         self._programs = programs
         self._always = always
         self._eventually = eventually
-        self._log = Client(urls)
-        self._async_log = AsyncClient(urls)
+        self._log = Client(cluster.urls, token=cluster.root_token)
+        self._async_log = AsyncClient(cluster.urls, token=cluster.root_token)
         self._runner = asyncio.Runner()
 
     def run(self, have_faults_ended: Callable[[], bool]) -> str | None:

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import secrets
 import shutil
 import signal
 import traceback
 from collections.abc import Callable
 from copy import deepcopy
+from dataclasses import replace
+from pathlib import Path
 from random import Random
 from typing import Final
 
@@ -23,7 +26,6 @@ from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
 from ...replication.runtime import memory
 from ...replication.sim.world.disk import SimDisk
-from ...replication.sim.world.inodes import FolderNode
 from ...storage.filesystem import FileSystem
 from .system import tcp
 from .system.kernel import Process, kernel
@@ -33,6 +35,8 @@ NODES: Final = 3
 HTTP_PORT: Final = 8100
 """Node i, from 1, listens at this port + i, as with `cute up`."""
 RAFT_PORT: Final = 9100
+DATA: Final = "/var/lib/cute"
+"""The data folder on each simulated disk, which begins empty. Only indexes are real files."""
 WRITE_S: Final = 0.0001
 SYNC_S: Final = 0.001
 EXPECTED_ERRORS: Final = ("a snapshot was bad", "an administrative act is missing in _audit")
@@ -42,18 +46,13 @@ EXPECTED_ERRORS: Final = ("a snapshot was bad", "an administrative act is missin
 class Disk(SimDisk):
     """A disk on which every change takes time."""
 
-    def __init__(self, data: str, on_sync: Callable[[], None]) -> None:
+    def __init__(self, on_sync: Callable[[], None]) -> None:
         super().__init__(Random(kernel.chance.random()))
         self.is_usable = True
         self._on_sync = on_sync
-        parent = ""
-        for name in os.path.dirname(data).split("/")[1:]:  # made long ago, and so durable
-            self._folder(parent).change({name: FolderNode()})
-            self._folder(parent).sync()
-            parent = f"{parent}/{name}"
 
     def copy(self) -> Disk:
-        disk = Disk("", self._on_sync)
+        disk = Disk(self._on_sync)
         disk._root = deepcopy(self._root)
         return disk
 
@@ -97,6 +96,7 @@ class _Replica(Replica):
     async def start(cls, config: ReplicaConfig, *, files: FileSystem | None = None) -> Replica:
         process = kernel.process
         assert isinstance(process, NodeProcess)
+        config = replace(config, data=DATA, index_folder=f"{config.data}/indexes")
         replica = process.replica = await Replica.start(config, files=process.node.disk)
         # LMDB's files are real, and one interpreter can open each only once at a time.
         process.held[lambda: replica._engine.recovered.index_files.close()] = None
@@ -126,15 +126,17 @@ class Node:
         self.machine = tcp.add_machine(self.id, _address(number))
         self.url = f"http://{_address(number)}:{HTTP_PORT + number}"
         self.config = _config(number)
-        self.disk = Disk(self.config.data, cluster.synced)
+        self.disk = Disk(cluster.synced)
         self.process: NodeProcess | None = None
+        self.is_lost = False
+        """True if the machine is gone for good."""
 
     @property
     def replica(self) -> Replica | None:
         return self.process.replica if self.process is not None else None
 
     def start(self) -> None:
-        if self.process is None:
+        if self.process is None and not self.is_lost:
             self.machine.has_power = True
             self.process = NodeProcess(self)
             self.process.spawn(self.process.run)
@@ -154,7 +156,7 @@ class Node:
 
     def wipe(self) -> None:
         self.kill()
-        self.disk = Disk(self.config.data, self.cluster.synced)
+        self.disk = Disk(self.cluster.synced)
         self._lose_indexes()
 
     def _lose_indexes(self) -> None:
@@ -169,8 +171,18 @@ class Cluster:
         self.on_sync: list[Callable[[], None]] = []
         """Functions to call once, when a node next begins to make something durable."""
         self.is_replaced = False
+        self.root_token: str | None = None
         self.nodes = [Node(self, number) for number in range(1, NODES + 1)]
         self.urls = [node.url for node in self.nodes]
+
+    def require_tokens(self) -> str:
+        """Give the nodes a root token, before they start; return it."""
+        if self.root_token is None:
+            self.root_token, path = secrets.token_urlsafe(), Path("../root-token").resolve()
+            path.write_text(self.root_token)
+            for node in self.nodes:
+                node.config = replace(node.config, root_token_file=str(path))
+        return self.root_token
 
     def synced(self) -> None:
         waiting, self.on_sync = self.on_sync, []
@@ -187,7 +199,7 @@ class Cluster:
         def restore() -> None:
             self.make_anew()
             node.disk = disk
-            force(config.data, config.id, config.cluster, cluster_id or "", files=disk)
+            force(DATA, config.id, config.cluster, cluster_id or "", files=disk)
 
         return restore
 

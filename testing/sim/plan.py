@@ -29,11 +29,14 @@ FAULTS: Final = {
     "cut-off-program": "a program does not reach some nodes",
     "restore": "a backup replaces the cluster; only if it is named",
     "make-anew": "an empty cluster replaces it; only if it is named",
+    "lose-node": "a node is gone for good; only if it is named",
 }
 """A summary of each fault, by name; the names are those of `cute drill` where it has the fault."""
 REPLACEMENTS: Final = ("restore", "make-anew")
-"""The faults that lose acknowledged records. A seed has one of those that are named, once."""
-USUAL_FAULTS: Final = [name for name in FAULTS if name not in REPLACEMENTS]
+"""The faults that lose acknowledged records."""
+LASTING_FAULTS: Final = (*REPLACEMENTS, "lose-node")
+"""The faults that a sound program need not survive. A seed has one of those named, once."""
+USUAL_FAULTS: Final = [name for name in FAULTS if name not in LASTING_FAULTS]
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,7 +17,7 @@ from typing import Final, NoReturn
 from .faults import Faults
 from .judge import Judge, failure_of, in_words
 from .nodes import Cluster
-from .plan import Outcome, Plan, Verdict
+from .plan import FAULTS, Outcome, Plan, Verdict
 from .programs import RESTART_S, is_own, own_line, own_modules
 from .scenario import Check, Sim
 from .system import tcp
@@ -46,7 +46,7 @@ class Play:
         self._history: deque[str] = deque(maxlen=LINES_MAX)
         self._cluster = Cluster(self._node_failed)
         self._sim = Sim(self, plan, seed, self._cluster)
-        self._faults = Faults(self._cluster, self._sim._programs, plan.faults, Random(seed))
+        self._faults = Faults(self._cluster, self._sim._programs, Random(seed))
         self._checks = Process(tcp.add_machine("checks", "127.0.3.3"))
         self._instant_checks: list[Check] = []
         self._records = 0
@@ -55,6 +55,7 @@ class Play:
     def run(self) -> NoReturn:
         kernel.on_tell = self._tell
         kernel.on_refusal = lambda refusal: self._refused(str(refusal))
+        os.environ.pop("CUTE_TOKEN", None)  # a real cluster's; its length alone would alter packets
         os.environ["CUTE_SERVER"] = ",".join(self._cluster.urls)
         self._load()
         scheduler = kernel.scheduler
@@ -66,7 +67,7 @@ class Play:
             scheduler.run_until(scheduler.now + 0.1)
         for program in self._sim._programs:
             scheduler.after(kernel.chance.uniform(0.0, 0.5), program.start)
-        self._faults.begin(self._plan.seconds)
+        self._faults.begin(self._sim.faults, self._plan.seconds)
         self._checks.spawn(self._judge)
         end = scheduler.now + self._plan.seconds + OVERTIME_S
         while scheduler.now < end:
@@ -91,6 +92,8 @@ class Play:
             module.simulate(sim)
         except (Exception, SystemExit) as error:
             self._end(Verdict.ERROR, f"the scenario fails{own_line(error)}: {in_words(error)}")
+        if unknown := [each for each in sim.faults if each not in FAULTS]:
+            self._end(Verdict.ERROR, f"sim.faults: {unknown[0]!r} is none of {', '.join(FAULTS)}")
         if not sim._programs:
             self._end(Verdict.ERROR, "the scenario has no program: call sim.run or sim.program")
         if not sim._always and not sim._eventually:
@@ -102,7 +105,7 @@ class Play:
 
     def _judge(self) -> None:
         sim = self._sim
-        judge = Judge(self._cluster.urls, sim._programs, sim._always, sim._eventually)
+        judge = Judge(self._cluster, sim._programs, sim._always, sim._eventually)
         try:
             failure = judge.run(lambda: self._faults.have_ended)
         except NotSimulated as refusal:

@@ -58,6 +58,7 @@ class Sim:
 
     `urls` lists the base URLs of the three nodes, `seed` is the seed that is being played,
     `faults` lists the faults that may happen, and `seconds` the virtual time in which they begin.
+    `simulate` may change `faults` for its seed.
     """
 
     def __init__(self, observer: Observer, plan: Plan, seed: int, cluster: Cluster) -> None:
@@ -76,6 +77,12 @@ class Sim:
     def is_replaced(self) -> bool:
         """True once the fault `restore` or `make-anew` has replaced the cluster."""
         return self._cluster.is_replaced
+
+    def require_tokens(self) -> str:
+        """Have the nodes ask for access tokens; return the root token, which checks use too."""
+        if kernel.process is not kernel.outside:
+            raise RuntimeError("tokens are required by simulate(sim), before the nodes start")
+        return self._cluster.require_tokens()
 
     def run(
         self,

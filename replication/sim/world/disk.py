@@ -122,13 +122,15 @@ class SimDisk:
 
     def make_folder(self, path: str) -> None:
         self.touching()
-        folder = self._root
-        for name in _parts(path):
+        folder, names = self._root, _parts(path)
+        for depth, name in enumerate(names, 1):
             found = folder.names.get(name)
             if found is None:
                 self.changing(path)
                 found = FolderNode()
                 folder.change({name: found})
+                if depth < len(names):
+                    folder.sync()
             assert isinstance(found, FolderNode)
             folder = found
 

@@ -16,13 +16,18 @@ TIMEOUT: Final = ClientTimeout(sock_connect=1, sock_read=5)
 RETRY_S: Final = 0.2
 
 
+def _session(ledger: Ledger) -> ClientSession:
+    headers = {"Authorization": f"Bearer {ledger.token}"} if ledger.token else None
+    return ClientSession(timeout=TIMEOUT, headers=headers)
+
+
 def _records_url(ledger: Ledger) -> str:
     return f"{random.choice(ledger.urls)}/v1/streams/{EVENTS}/records"
 
 
 async def post(ledger: Ledger) -> None:
     """Append with and without an Idempotency-Key, and read from other nodes what must be there."""
-    async with ClientSession(timeout=TIMEOUT) as http:
+    async with _session(ledger) as http:
         async for _ in ledger.turns():
             value, end = ledger.new_value(), ledger.end
             headers = random.choice(({}, {"Idempotency-Key": value.decode()}))
@@ -61,8 +66,10 @@ async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offs
 class Browser(Reader):
     """A subscriber to server-sent events that resumes with Last-Event-ID."""
 
+    copies = 1
+
     async def run(self) -> None:
-        async with ClientSession(timeout=TIMEOUT) as http:
+        async with _session(self._ledger) as http:
             while True:
                 with suppress(ClientError, TimeoutError):
                     await self._listen(http)

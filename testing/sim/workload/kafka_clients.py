@@ -1,66 +1,208 @@
-"""Writers and readers that use aiokafka."""
+"""Writers and readers that use Kafka's protocol: aiokafka, and kafka-python for leader epochs."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import random
+from contextlib import suppress
+from typing import Any, Final
 
-from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
+import kafka
+from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, ConsumerRebalanceListener, TopicPartition
+from aiokafka.client import AIOKafkaClient
+from aiokafka.errors import KafkaError, OutOfOrderSequenceNumber
+from aiokafka.protocol.commit import OffsetCommitRequest
 
-from .ledger import EVENTS, Ledger, Reader
+from ....client.async_client import AsyncClient
+from .ledger import EVENTS, Ledger, Reader, values_of
 
-logging.getLogger("aiokafka").setLevel(logging.CRITICAL)  # it reports every retry
+COPIES: Final = "copies-by-kafka"
+PARTITION: Final = TopicPartition(EVENTS, 0)
+MEMBER: Final = {
+    "auto_offset_reset": "earliest",
+    "enable_auto_commit": False,
+    "session_timeout_ms": 6000,
+    "heartbeat_interval_ms": 1000,
+}
+"""Settings of a group's member: one that is dead or hangs is soon thrown out."""
+STRAGGLE_S: Final = 0.3
+
+for library in ("aiokafka", "kafka"):
+    logging.getLogger(library).setLevel(logging.CRITICAL)  # they report every retry
 
 
-def _brokers(ledger: Ledger) -> list[str]:
-    return [url.removeprefix("http://") for url in ledger.urls]
+def _settings(ledger: Ledger) -> dict[str, Any]:
+    login = {
+        "security_protocol": "SASL_PLAINTEXT",
+        "sasl_mechanism": "PLAIN",
+        "sasl_plain_username": "clients",
+        "sasl_plain_password": ledger.token,
+    }
+    brokers = [url.removeprefix("http://") for url in ledger.urls]
+    return {"bootstrap_servers": brokers, "request_timeout_ms": 8000} | (
+        login if ledger.token else {}
+    )
 
 
 async def produce(ledger: Ledger) -> None:
-    """Send records as an idempotent producer."""
-    async with AIOKafkaProducer(
-        bootstrap_servers=_brokers(ledger), enable_idempotence=True, request_timeout_ms=5000
-    ) as producer:
-        async for _ in ledger.turns():
-            value, end = ledger.new_value(), ledger.end
+    """Send records as an idempotent producer, while others come and go and take producer ids."""
+
+    async def send(producer: AIOKafkaProducer) -> None:
+        value, end = ledger.new_value(), ledger.end
+        try:
             receipt = await producer.send_and_wait(EVENTS, value)
-            ledger.appended(receipt.offset, value, end)
+        except OutOfOrderSequenceNumber as error:
+            raise AssertionError(f"{value!r} is taken to be out of order") from error
+        ledger.appended(receipt.offset, value, end)
+
+    async with AIOKafkaProducer(**_settings(ledger), enable_idempotence=True) as steady:
+        async for _ in ledger.turns():
+            if random.random() < 0.3:
+                async with AIOKafkaProducer(**_settings(ledger), enable_idempotence=True) as brief:
+                    await send(brief)
+            else:
+                await send(steady)
 
 
 async def transact(ledger: Ledger) -> None:
-    """Commit or abort transactions of two records."""
-    async with AIOKafkaProducer(
-        bootstrap_servers=_brokers(ledger), transactional_id="pairs", request_timeout_ms=5000
-    ) as producer:
+    """Commit or abort transactions of two records, open for long enough to meet faults."""
+    async with AIOKafkaProducer(**_settings(ledger), transactional_id="pairs") as producer:
         async for _ in ledger.turns():
             values, commits = [ledger.new_value(), ledger.new_value()], random.random() < 0.7
+            ledger.together(values)
             await producer.begin_transaction()
             for value in values:
+                if not commits:
+                    ledger.refused(value)
                 await producer.send_and_wait(EVENTS, value)
+                await asyncio.sleep(random.expovariate(1 / 0.2))
             await (producer.commit_transaction() if commits else producer.abort_transaction())
-            for value in values:
-                (ledger.written if commits else ledger.refused)(value)
+            for value in values if commits else ():
+                ledger.written(value)
 
 
-class KafkaGroup(Reader):
-    """A Kafka group that commits each record, and whose new members begin behind the commits."""
+class _Handover(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
+    """Holds a rebalance up while `busy`: aiokafka would repeat a commit in the next generation."""
+
+    def __init__(self) -> None:
+        self.busy = asyncio.Lock()
+        self.count = 0
+        """Number of rebalances so far."""
+
+    async def on_partitions_revoked(self, revoked: object) -> None:
+        async with self.busy:
+            self.count += 1
+
+    async def on_partitions_assigned(self, assigned: object) -> None: ...
+
+
+class _Members(Reader):
+    """A group of aiokafka's consumers, which know no leader epochs."""
+
+    outlives_cluster = False
+
+    def _consumer(self, handover: _Handover) -> AIOKafkaConsumer:
+        consumer = AIOKafkaConsumer(
+            **_settings(self._ledger), **MEMBER, group_id=self._name, rebalance_timeout_ms=6000
+        )
+        consumer.subscribe([EVENTS], listener=handover)
+        return consumer
+
+
+class KafkaGroup(_Members):
+    """A group that commits each record. No commit is lost, and none is taken from a stranger."""
 
     _committed = 0
 
     async def run(self) -> None:
-        committed = self._committed
-        async with AIOKafkaConsumer(
-            EVENTS,
-            bootstrap_servers=_brokers(self._ledger),
-            group_id=self._name,
-            auto_offset_reset="earliest",
-            enable_auto_commit=False,
-            session_timeout_ms=6000,
-            rebalance_timeout_ms=6000,
-            request_timeout_ms=8000,
-            heartbeat_interval_ms=1000,
-        ) as consumer:
+        straggler = asyncio.create_task(self._straggle())
+        for task in asyncio.as_completed([straggler, self._consume()]):
+            await task
+
+    async def _consume(self) -> None:
+        committed, handover = self._committed, _Handover()
+        async with self._consumer(handover) as consumer:
             async for record in consumer:
-                self.got(record.offset, record.value, committed)
-                await consumer.commit({TopicPartition(EVENTS, 0): record.offset + 1})
-                self._committed = max(self._committed, record.offset + 1)
+                async with handover.busy:
+                    self.got(record.offset, record.value, committed)
+                    await consumer.commit({PARTITION: record.offset + 1})
+                committed = record.offset + 1
+                self._committed = max(self._committed, committed)
+                # A commit that was lost would be covered up by the next one.
+                stored = await consumer.committed(PARTITION) or 0
+                assert stored >= committed, f"{committed} was committed, and {stored} is stored"
+
+    async def _straggle(self) -> None:
+        """Try to move the group back, as a member does that was thrown out and has not heard."""
+        client = AIOKafkaClient(**_settings(self._ledger))
+        commit = OffsetCommitRequest(self._name, 1, "thrown-out", -1, [(EVENTS, [(0, 0, "")])])
+        await client.bootstrap()
+        while True:
+            await asyncio.sleep(STRAGGLE_S)
+            if self._committed:
+                with suppress(KafkaError):
+                    answer = await client.send(client.get_random_node(), commit)
+                    ((_, ((_, error),)),) = answer.topics
+                    assert error, f"a former member has moved {self._name} back to offset 0"
+
+
+class KafkaCopiers(_Members):
+    """A group that copies each record in a transaction with its offset, exactly once."""
+
+    async def run(self) -> None:
+        handover, fenced_in, producer = _Handover(), None, None
+        async with self._consumer(handover) as consumer:
+            async for record in consumer:
+                async with handover.busy:
+                    if producer is not None and fenced_in == handover.count:
+                        await self._copy(producer, record)
+                        continue
+                    if producer is not None:
+                        await producer.stop()
+                    settings, fenced_in = _settings(self._ledger), handover.count
+                    producer = AIOKafkaProducer(**settings, transactional_id=self._name)
+                    await producer.start()  # fences the partition's last owner
+                    consumer.seek(PARTITION, await consumer.committed(PARTITION) or 0)
+
+    async def _copy(self, producer: AIOKafkaProducer, record: Any) -> None:
+        await producer.begin_transaction()
+        await producer.send(COPIES, record.value)
+        await producer.send_offsets_to_transaction({PARTITION: record.offset + 1}, self._name)
+        await producer.commit_transaction()
+
+    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
+        copies = await values_of(log, COPIES)
+        assert copies == values, f"the copies by Kafka's protocol are {copies}, of {values}"
+
+
+class EpochReader(Reader):
+    """A consumer that knows leader epochs, and so runs on when the cluster is replaced."""
+
+    copies = 1
+
+    def __init__(self, ledger: Ledger, name: str) -> None:
+        super().__init__(ledger, name)
+        self._epochs: dict[bytes, int] = {}
+
+    @property
+    def outlives_cluster(self) -> bool:  # type: ignore[override]
+        return not self._ledger.are_epochs_ahead
+
+    def run(self) -> None:
+        group = random.choice((self._name, None))  # without one, only the client has the position
+        consumer = kafka.KafkaConsumer(EVENTS, **_settings(self._ledger), **MEMBER, group_id=group)
+        for record in consumer:
+            self.got(record.offset, record.value, 0)
+            if self._ledger.current([record.value]):
+                known = self._epochs.setdefault(record.value, record.leader_epoch)
+                assert known == record.leader_epoch, f"the epoch of {record.value!r} has changed"
+            if group is not None:
+                with suppress(kafka.errors.KafkaError):
+                    consumer.commit()
+
+    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
+        await super().check(log, values)
+        current = self._ledger.current(values)
+        epochs = [self._epochs[value] for value in values if value in current]
+        assert epochs == sorted(epochs), f"leader epochs go back: {epochs}"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import threading
 import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable
@@ -26,9 +27,16 @@ PAUSE_S: Final = 0.6
 
 
 class Ledger:
-    def __init__(self, sim: Sim) -> None:
+    def __init__(self, sim: Sim, root_token: str | None) -> None:
         self.urls = sim.urls
         self.may_be_replaced = not set(sim.faults).isdisjoint(REPLACEMENTS)
+        self.root_token = root_token
+        self.token: str | None = None
+        """The clients' token, if the nodes ask for one."""
+        self.is_set_up = threading.Event()
+        """Set while the streams and the token are there."""
+        self.are_epochs_ahead = False
+        """True if leader epochs have outrun the clock, so that another cluster's need not pass."""
         self._sim = sim
         self._writes_until = time.time() + sim.seconds
         self._count = 0
@@ -36,6 +44,7 @@ class Ledger:
         """Values by offset, for each first letter of values."""
         self._written: set[bytes] = set()
         self._refused: set[bytes] = set()
+        self._together: list[set[bytes]] = []
 
     @property
     def is_replaced(self) -> bool:
@@ -49,6 +58,9 @@ class Ledger:
     @property
     def _letter(self) -> bytes:
         return NEW if self.is_replaced else OLD
+
+    def client(self) -> AsyncClient:
+        return AsyncClient(self.urls, token=self.token)
 
     def current(self, values: Iterable[bytes | None]) -> set[bytes]:
         """Return those values that were made for the cluster that runs now."""
@@ -82,6 +94,10 @@ class Ledger:
         """Note that a client was told `value` is written, but not where."""
         self._written.add(value)
 
+    def together(self, values: Iterable[bytes]) -> None:
+        """Note that all of `values` or none are to be written, in whichever cluster."""
+        self._together.append(set(values))
+
     def refused(self, value: bytes) -> None:
         """Note that a client was told `value` is certainly not written."""
         self._refused.add(value)
@@ -98,6 +114,8 @@ class Ledger:
         assert written <= set(values), f"acknowledged but lost: {written - set(values)}"
         refused = self._refused & self.current(values)
         assert not refused, f"refused but written: {refused}"
+        halves = [each for each in self._together if 0 < len(each & set(values)) < len(each)]
+        assert not halves, f"a part of a transaction is written: {sorted(halves[0])}"
         return values
 
 
@@ -107,6 +125,10 @@ async def values_of(log: AsyncClient, stream: str) -> list[bytes | None]:
 
 class Reader(ABC):
     """The progress of a reader, or a group of them, that must get every record in order."""
+
+    copies = 2
+    outlives_cluster = True
+    """False if it must be restarted when the cluster is replaced."""
 
     def __init__(self, ledger: Ledger, name: str) -> None:
         self.next_offset = 0

@@ -5,12 +5,15 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+import threading
+import uuid
 from collections import Counter
+from contextlib import suppress
 from typing import Final
 
 from ....client.answers.groups import TxAppend
 from ....client.async_client import AsyncClient
-from ....client.errors import OutcomeUnknown, Refused
+from ....client.errors import Forbidden, OutcomeUnknown, Refused, Unauthenticated
 from ....client.sync_client import Client
 from .ledger import EVENTS, Ledger, Reader, values_of
 
@@ -19,11 +22,14 @@ DEAD_LETTERS: Final = "dead"
 POISON: Final = b"v7"
 """The job that crashes every worker that begins it."""
 ATTEMPTS: Final = 3
+FIRST_RECORD_S: Final = 10.0
+REVOKED_S: Final = 1.0
+"""Time after which no node may take a token that was revoked."""
 
 
 async def append(ledger: Ledger) -> None:
     """Append single records in each way, and read each back at once."""
-    async with AsyncClient(ledger.urls) as log:
+    async with ledger.client() as log:
         async for _ in ledger.turns():
             value, end = ledger.new_value(), ledger.end
             key = random.choice((None, None, value.decode()))
@@ -48,7 +54,7 @@ async def append(ledger: Ledger) -> None:
 
 async def send(ledger: Ledger) -> None:
     """Send bursts of small batches through a producer, several of them in flight."""
-    async with AsyncClient(ledger.urls) as log, log.producer(EVENTS, linger_ms=0) as producer:
+    async with ledger.client() as log, log.producer(EVENTS, linger_ms=0) as producer:
         async for _ in ledger.turns():
             futures, end = {}, ledger.end
             for value in [ledger.new_value() for _ in range(random.randint(1, 4))]:
@@ -66,14 +72,40 @@ async def send(ledger: Ledger) -> None:
                     end = offset + 1
 
 
+async def visit(ledger: Ledger) -> None:
+    """Append with one new token after the other: at once, beyond its rights, and once revoked."""
+    async with AsyncClient(ledger.urls, token=ledger.root_token) as root:
+        async for _ in ledger.turns():
+            name, allowed, late = uuid.uuid4().hex, ledger.new_value(), ledger.new_value()
+            token = await root.create_token(name, "write", streams=EVENTS, groups=name)
+            async with AsyncClient(ledger.urls, token=token) as log:
+                end = ledger.end
+                ledger.appended((await log.produce(EVENTS, allowed)).first_offset, allowed, end)
+                with suppress(Forbidden):
+                    receipt = await log.produce(COPIES, b"forbidden")
+                    raise AssertionError(f"a token for {EVENTS} has written {receipt}")
+                await root.revoke_token(name)
+                await asyncio.sleep(REVOKED_S)
+                ledger.refused(late)
+                with suppress(Unauthenticated):
+                    await log.produce(EVENTS, late)
+
+
 class Subscriber(Reader):
     """A blocking `tail` that is given one node, and has to find the others."""
 
+    copies = 1
+
     def run(self) -> None:
-        with Client(random.choice(self._ledger.urls)) as log:
+        # That node may be gone before it has told of the others: the next start tries another.
+        patience = threading.Timer(FIRST_RECORD_S, os._exit, [1])
+        patience.daemon = True
+        patience.start()
+        with Client(random.choice(self._ledger.urls), token=self._ledger.token) as log:
             # An offset means nothing in another cluster.
             start = 0 if self._ledger.may_be_replaced else self.next_offset
             for offset, record in enumerate(log.tail(EVENTS, start), start):
+                patience.cancel()
                 self.got(record.offset, record.value, offset)
 
 
@@ -81,7 +113,7 @@ class Consumers(Reader):
     """A group that gets each record at least once, and none again that it has committed."""
 
     async def run(self) -> None:
-        async with AsyncClient(self._ledger.urls) as log:
+        async with self._ledger.client() as log:
             committed = await log.committed_offset(self._name, EVENTS) or 0
             async with log.consume(EVENTS, group=self._name) as records:
                 async for record in records:
@@ -94,7 +126,7 @@ class Copiers(Reader):
 
     async def run(self) -> None:
         async with (
-            AsyncClient(self._ledger.urls) as log,
+            self._ledger.client() as log,
             log.consume(EVENTS, group=self._name) as records,
         ):
             async for record in records:
@@ -115,7 +147,7 @@ class Workers(Reader):
 
     async def run(self) -> None:
         async with (
-            AsyncClient(self._ledger.urls) as log,
+            self._ledger.client() as log,
             log.work(
                 EVENTS, group=self._name, attempts=ATTEMPTS, dead_letters=DEAD_LETTERS, ttl=3
             ) as jobs,

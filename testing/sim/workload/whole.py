@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import random
 import threading
 import time
+import uuid
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from aiokafka.errors import KafkaError
+import aiokafka.errors
+import kafka.errors
 
 # A scenario is loaded as a file, where relative imports do not work.
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError, LeaseLost, OutcomeUnknown
 from cute_logger.client.sync_client import Client
+from cute_logger.testing.sim.plan import FAULTS, USUAL_FAULTS
 from cute_logger.testing.sim.programs import call
 from cute_logger.testing.sim.scenario import Sim
 from cute_logger.testing.sim.workload import http_clients, kafka_clients, python_clients
@@ -23,21 +27,36 @@ from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 WRITERS: Final = {
     "appender": python_clients.append,
     "producer": python_clients.send,
+    "guest": python_clients.visit,
     "http": http_clients.post,
     "kafka": kafka_clients.produce,
     "kafka-tx": kafka_clients.transact,
 }
-READERS: Final[dict[str, tuple[type[Reader], int]]] = {
-    "tail": (python_clients.Subscriber, 1),
-    "consumer": (python_clients.Consumers, 2),
-    "copier": (python_clients.Copiers, 2),
-    "worker": (python_clients.Workers, 2),
-    "browser": (http_clients.Browser, 1),
-    "member": (kafka_clients.KafkaGroup, 2),
+READERS: Final[dict[str, type[Reader]]] = {
+    "tail": python_clients.Subscriber,
+    "consumer": python_clients.Consumers,
+    "copier": python_clients.Copiers,
+    "worker": python_clients.Workers,
+    "browser": http_clients.Browser,
+    "member": kafka_clients.KafkaGroup,
+    "kafka-copy": kafka_clients.KafkaCopiers,
+    "epochs": kafka_clients.EpochReader,
 }
-"""Each kind of reader, and its number of copies."""
 KINDS: Final = 2
 """Kinds of writers, and of readers, in one seed."""
+STREAMS: Final = (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS, kafka_clients.COPIES)
+LASTING_SHARE: Final = 0.5
+"""Share of seeds with a lasting fault, if all faults are allowed: it weakens some checks."""
+REFILL: Final = 25
+"""Records that another cluster gets at once, so that readers' old offsets exist there too."""
+LOOK_S: Final = 0.05
+EPOCH_ZERO_S: Final = 1_735_689_600
+"""2025-01-01, from which a new stream's leader epoch counts the seconds."""
+EXPLAINED: Final = (
+    *(AssertionError, LeaseLost, OutcomeUnknown),
+    *(aiokafka.errors.KafkaError, kafka.errors.KafkaError),
+)
+"""Errors that a client raises as they are; after all but the first it is started again."""
 
 
 def drawn(names: Iterable[str]) -> list[str]:
@@ -45,16 +64,21 @@ def drawn(names: Iterable[str]) -> list[str]:
 
 
 def simulate(sim: Sim) -> None:
-    ledger, has_streams = Ledger(sim), threading.Event()
-    sim.run("admin", _create_streams, ledger, has_streams, crashes=False)
-    for name in drawn(WRITERS):
-        sim.run(name, _strictly, ledger, has_streams, partial(WRITERS[name], ledger))
+    if sim.faults == list(FAULTS) and random.random() > LASTING_SHARE:
+        sim.faults = USUAL_FAULTS
+    names = drawn(WRITERS)
+    ledger = Ledger(sim, sim.require_tokens() if "guest" in names else None)
+    replaced = threading.Event()
+    sim.run("admin", _set_up, ledger, replaced, crashes=False)
+    for name in names:
+        sim.run(name, _strictly, ledger, replaced, partial(WRITERS[name], ledger))
     writers, readers = sim._programs[1:], []
     # Last-Event-ID does not say which cluster it is from.
     for name in drawn(each for each in READERS if each != "browser" or not ledger.may_be_replaced):
-        kind, copies = READERS[name]
-        readers.append(reader := kind(ledger, name))
-        sim.run(name, _strictly, ledger, has_streams, reader.run, copies=copies)
+        readers.append(reader := READERS[name](ledger, name))
+        sim.run(name, _strictly, ledger, replaced, reader.run, reader, copies=reader.copies)
+    if ledger.may_be_replaced:
+        sim.run("watch", _watch, sim, ledger, replaced, crashes=False)
 
     async def all_that_was_told_is_true(log: AsyncClient) -> None:
         stuck = [writer.name for writer in writers if not writer.is_done]
@@ -66,26 +90,60 @@ def simulate(sim: Sim) -> None:
     sim.eventually(all_that_was_told_is_true)
 
 
-def _create_streams(ledger: Ledger, has_streams: threading.Event) -> None:
-    """Create the streams, and again in the cluster that replaces the first."""
+def _set_up(ledger: Ledger, replaced: threading.Event) -> None:
+    """Create the streams and the token, and again in the cluster that replaces the first."""
     while True:
-        was_replaced = ledger.is_replaced
-        with Client(ledger.urls) as log:
-            for stream in (EVENTS, python_clients.COPIES, python_clients.DEAD_LETTERS):
+        was_replaced = replaced.is_set()
+        with Client(ledger.urls, token=ledger.root_token) as log:
+            for stream in STREAMS:
                 log.create_stream(stream)
-        has_streams.set()
+            if was_replaced:
+                log.produce(EVENTS, [ledger.new_value() for _ in range(REFILL)])
+            if ledger.root_token is not None:
+                ledger.token = log.create_token(uuid.uuid4().hex, "write", streams=STREAMS)
+        if was_replaced == replaced.is_set():
+            ledger.is_set_up.set()
         if was_replaced or not ledger.may_be_replaced:
             return
-        while not ledger.is_replaced:
-            time.sleep(0.1)
+        replaced.wait()
 
 
-def _strictly(ledger: Ledger, has_streams: threading.Event, client: Callable[[], object]) -> None:
+def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
+    """Set `replaced` when the cluster is, before the other one serves."""
+    while not ledger.is_replaced:
+        replicas = [node.replica for node in sim._cluster.nodes if node.replica is not None]
+        epochs = [
+            stream.epochs.of(replica.status.term)
+            for replica in replicas
+            if (stream := replica._engine.machine.streams.get(EVENTS)) is not None
+        ]
+        if epochs:
+            ledger.are_epochs_ahead = max(epochs) >= int(time.time() - EPOCH_ZERO_S)
+        time.sleep(LOOK_S)
+    ledger.is_set_up.clear()
+    replaced.set()
+
+
+def _strictly(
+    ledger: Ledger,
+    replaced: threading.Event,
+    client: Callable[[], object],
+    reader: Reader | None = None,
+) -> None:
     """Run a client; an error that no fault explains fails the seed."""
-    has_streams.wait()
+
+    def restart_if_needed() -> None:
+        replaced.wait()
+        if ledger.token is not None or (reader is not None and not reader.outlives_cluster):
+            os._exit(1)
+
+    while not ledger.is_set_up.is_set():  # it may be cleared while this process hangs
+        ledger.is_set_up.wait()
+    if ledger.may_be_replaced and not replaced.is_set():
+        threading.Thread(target=restart_if_needed, daemon=True).start()
     try:
         call(client)
-    except (AssertionError, KafkaError, LeaseLost, OutcomeUnknown):
+    except EXPLAINED:
         raise
     except Exception as error:
         if isinstance(error, CuteError) and (error.retryable or ledger.is_replaced):

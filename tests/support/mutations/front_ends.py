@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import pkgutil
+import re
 import textwrap
 from typing import Any, NamedTuple
 
@@ -15,8 +16,8 @@ class Bug(NamedTuple):
     """The source text that takes the place of `right`."""
     clients: str
     """The scenario's clients that take part."""
-    fault: str | None = None
-    """The only kind of fault, for a bug that shows too rarely among all."""
+    faults: str = ""
+    """The only kinds of fault, for a bug that shows too rarely among the usual ones."""
 
 
 BUGS = {
@@ -76,6 +77,62 @@ BUGS = {
         "kafka",
         "kill-leader",
     ),
+    "jobs that a worker fetches ahead count as begun": Bug(
+        "client.work.worker:Worker._say", "is_ahead=is_ahead", "is_ahead=False", "producer worker"
+    ),
+    "a client that only follows learns no other node": Bug(
+        "client.transport.caller:ClusterCaller.next_page",
+        "self._watch.heard(node)",
+        "pass",
+        "appender tail",
+        "lose-node",
+    ),
+    "a new cluster gives out the old one's Kafka producer ids": Bug(
+        "replication.kafka_ids:kafka_base", "str(cluster_id)", "''", "kafka", "make-anew"
+    ),
+    "a new cluster's leader epochs begin where the old one's did": Bug(
+        "replication.epochs:FirstEpochs.of",
+        "_seconds(timestamp)",
+        "1",
+        "producer epochs",
+        "make-anew",
+    ),
+    "a Kafka consumer is not told where a restored stream ends": Bug(
+        "node.kafka.handlers.offsets:end_of_epoch",
+        '"offset": end[1]',
+        '"offset": offsets.stop',
+        "producer epochs",
+        "restore",
+    ),
+    "a new leader knows no members of Kafka's groups": Bug(
+        "replication.calls.rosters:Rosters.are_kept.fget", ">= 6", "< 0", "appender member"
+    ),
+    "a Kafka commit is answered before it is durable": Bug(
+        "node.kafka.handlers.positions:_committed",
+        "await groups.commit_offset(commit, committer, timeout_s=call.timeout_s)",
+        "asyncio.gather(groups.commit_offset(commit, committer, timeout_s=call.timeout_s), "
+        "return_exceptions=True)",
+        "appender member",
+    ),
+    "a Kafka transaction's offsets are dropped": Bug(
+        "node.kafka.handlers.transactions:commit_offsets",
+        "if commits:",
+        "if False:",
+        "appender kafka-copy",
+    ),
+    "a connection outlives its token": Bug(
+        "node.requests.admission.access:Access.check_good",
+        "tokens.find(token.digest) is None",
+        "False",
+        "guest",
+    ),
+    "the data folder's name is not made durable": Bug(
+        "storage.folder.data_folder:DataFolder.open.__func__",
+        'files.sync_folder(posixpath.dirname(path) or ".")',
+        "pass",
+        "appender",
+        "power-all",
+    ),
 }
 
 
@@ -86,8 +143,9 @@ def with_bug(name: str) -> Any:
     bug = BUGS[name]
     function = inspect.unwrap(pkgutil.resolve_name(f"cute_logger.{bug.function}"))
     source = textwrap.dedent(inspect.getsource(function))
+    source = re.sub(r"^@(property|classmethod)\n", "", source)
     assert source.count(bug.right) == 1, f"{bug.function} has changed"
-    made: dict[str, Any] = {}
+    made = dict(function.__globals__)
     exec(f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}", made)
     function.__code__ = made[function.__name__].__code__
     whole.drawn = lambda names: [each for each in names if each in bug.clients.split()]
