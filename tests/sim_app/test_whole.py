@@ -52,6 +52,12 @@ def simulate(sim):
     assert_pass(play(scenario, [0], [fault], 7))
 
 
+def test_a_node_that_is_cut_off_denies_no_token_and_no_workers_stream() -> None:
+    outcomes = play(Path(__file__).with_name("cut_off.py"), [0, 1], [], 1)
+    assert_pass(outcomes)
+    assert not any("SaslAuthenticationFailed" in line for o in outcomes for line in o.history)
+
+
 @pytest.mark.parametrize("name", sampled(front_ends.BUGS, ["events resume at Last-Event-ID"]))
 @pytest.mark.timeout(1800)
 def test_the_simulator_notices_that(name: str, tmp_path: Path) -> None:

@@ -65,7 +65,10 @@ async def reach_index(context: Context, index: int) -> None:
 
 
 async def caller_of(context: Context, secret: str | None) -> Caller:
-    """Return the caller with this token. Raises Problem `unauthenticated`; NotReady."""
+    """Return the caller with this token.
+
+    Raises Problem `unauthenticated`; NotReady, NoLeader or NotCaughtUp if this node cannot know.
+    """
     access = context.access
     if not access.is_open and not context.has_caught_up and not access.is_root(secret):
         await started(context)
@@ -74,7 +77,8 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
     except Problem as problem:
         if secret is None or problem.code != "unauthenticated":
             raise
-    await before_refusing(context)  # the token may be new, and not applied here yet
+    # The token may be new, and even a leader may have been replaced without knowing it.
+    await context.live_replica().reads.barrier(timeout_s=_SECOND_LOOK_S)
     return access.caller(secret)
 
 

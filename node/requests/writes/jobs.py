@@ -19,7 +19,7 @@ from ....common.headers import from_stored, mapping_of, pairs_of, to_stored
 from ....common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from ....common.units import MiB
 from ....replication.calls.jobs import without_report
-from ....replication.errors import DiskFull, LeaseLost, Refused
+from ....replication.errors import DiskFull, LeaseLost, Refused, UnknownStream
 from ....replication.replica import Replica
 from ....replication.search.parts import size_of
 from ....replication.types import (
@@ -41,6 +41,8 @@ from .compression import compressed
 
 logger = logging.getLogger(__name__)
 
+CONFIRM_S: Final = 1.0
+"""Longest wait for a majority to confirm that a stream is missing."""
 BYTES_MAX: Final = 1 * MiB
 """Limit of the records in one answer to a worker."""
 MARKS: Final = ("cute-stream", "cute-offset", "cute-group", "cute-attempts", "cute-error")
@@ -95,8 +97,12 @@ class WorkerCall:
         stream of dead letters; Problem `throttled`.
         """
         await self._replica.jobs.catch_up(self._timeout_s)
-        if self._dead_letters is not None:
-            self._replica.reads.find(self._dead_letters.stream)
+        try:
+            self._find_streams()
+        except UnknownStream:
+            # This node may have been replaced as the leader, and the stream created since.
+            await self._replica.reads.barrier(timeout_s=min(self._timeout_s, CONFIRM_S))
+            self._find_streams()
         deadline = asyncio.get_running_loop().time() + wait_s
         returned = [*self._work.returned]
         for each in failed:
@@ -111,6 +117,11 @@ class WorkerCall:
                 return handed
             # All of them are gone or dead letters: there may be more.
             work = without_report(work)
+
+    def _find_streams(self) -> None:
+        self._replica.reads.find(self._work.stream)
+        if self._dead_letters is not None:
+            self._replica.reads.find(self._dead_letters.stream)
 
     async def _fail(self, failed: Failed) -> list[ReturnedJobs]:
         """Make dead letters of failed jobs without attempts left; return the jobs to try again."""

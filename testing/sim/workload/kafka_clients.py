@@ -183,6 +183,7 @@ class EpochReader(Reader):
 
     def __init__(self, ledger: Ledger, name: str) -> None:
         super().__init__(ledger, name)
+        self._group = random.choice((name, None))  # without one, only the client has the position
         self._epochs: dict[bytes, int] = {}
 
     @property
@@ -190,14 +191,15 @@ class EpochReader(Reader):
         return not self._ledger.are_epochs_ahead
 
     def run(self) -> None:
-        group = random.choice((self._name, None))  # without one, only the client has the position
-        consumer = kafka.KafkaConsumer(EVENTS, **_settings(self._ledger), **MEMBER, group_id=group)
+        consumer = kafka.KafkaConsumer(
+            EVENTS, **_settings(self._ledger), **MEMBER, group_id=self._group
+        )
         for record in consumer:
             self.got(record.offset, record.value, 0)
             if self._ledger.current([record.value]):
                 known = self._epochs.setdefault(record.value, record.leader_epoch)
                 assert known == record.leader_epoch, f"the epoch of {record.value!r} has changed"
-            if group is not None:
+            if self._group is not None:
                 with suppress(kafka.errors.KafkaError):
                     consumer.commit()
 

@@ -16,7 +16,7 @@ import kafka.errors
 
 # A scenario is loaded as a file, where relative imports do not work.
 from cute_logger.client.async_client import AsyncClient
-from cute_logger.client.errors import CuteError, LeaseLost, OutcomeUnknown
+from cute_logger.client.errors import CuteError, LeaseLost, OutcomeUnknown, UnknownStream
 from cute_logger.client.sync_client import Client
 from cute_logger.testing.sim.plan import FAULTS, USUAL_FAULTS
 from cute_logger.testing.sim.programs import call
@@ -54,6 +54,7 @@ EPOCH_ZERO_S: Final = 1_735_689_600
 """2025-01-01, from which a new stream's leader epoch counts the seconds."""
 EXPLAINED: Final = (
     *(AssertionError, LeaseLost, OutcomeUnknown),
+    UnknownStream,  # a local read at a node that was cut off before the stream was created
     *(aiokafka.errors.KafkaError, kafka.errors.KafkaError),
 )
 """Errors that a client raises as they are; after all but the first it is started again."""
