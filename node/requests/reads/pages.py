@@ -23,9 +23,10 @@ from ....common.units import KiB
 from ....replication.errors import BeyondHighWatermark
 from ....replication.search.parts import size_of
 from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked
+from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked, unplaced
 from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
 from ....storage.batches.kafka import kept_kafka_batch
+from ....storage.batches.places import CODEC_PLACED
 from ....storage.batches.record import StoredRecord
 from ....storage.filesystem import Buffer
 from ..admission.context import Context
@@ -79,7 +80,7 @@ async def first_offset(context: Context, query: ReadQuery, info: StreamInfo) -> 
     return query.offset
 
 
-async def check_unit(context: Context, info: StreamInfo, ms: int) -> None:
+async def check_unit(context: Context, info: StreamInfo, ms: int, field: str = "timestamp") -> None:
     """Raise Problem `invalid_request` for a time that seems to be in seconds.
 
     A stream whose records all have such times is exempt, so its writers keep working.
@@ -88,7 +89,7 @@ async def check_unit(context: Context, info: StreamInfo, ms: int) -> None:
         return
     first_in_ms = await context.live_replica().reads.find_timestamp(info.name, SECONDS_END)
     if not info.log_start_offset < info.high_watermark == first_in_ms:
-        raise invalid("timestamp", f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+        raise invalid(field, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
 
 
 async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) -> int:
@@ -96,12 +97,18 @@ async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) ->
 
     Raises Problem `invalid_request`.
     """
+    ms = await checked_ms(context, info, timestamp, "timestamp")
+    return await context.live_replica().reads.find_timestamp(info.name, ms)
+
+
+async def checked_ms(context: Context, info: StreamInfo, timestamp: int | str, field: str) -> int:
+    """Return the time in a request's `field`, in ms since the epoch. Raises Problem."""
     try:
         ms = parse_place(timestamp) if isinstance(timestamp, str) else timestamp
     except ValueError as error:
-        raise invalid("timestamp", str(error)) from error
-    await check_unit(context, info, ms)
-    return await context.live_replica().reads.find_timestamp(info.name, ms)
+        raise invalid(field, str(error)) from error
+    await check_unit(context, info, ms, field)
+    return ms
 
 
 def end_offset(query: ReadQuery) -> int:
@@ -188,8 +195,10 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         if left <= 0 or page.next_offset >= end:
             return
         if batch.codec == CODEC_KAFKA:
-            batch = repacked(batch, await _unpacked(batch))
+            batch = repacked(batch, await unpacked(batch))
             hold(context, page, batch.size)
+        elif batch.codec & CODEC_PLACED:
+            batch = unplaced(batch)
         size += batch.size
         if page.batches and size > bytes_max:
             return
@@ -198,7 +207,8 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         page.next_offset = min(batch.next_offset, end)
 
 
-async def _unpacked(batch: Batch) -> Buffer:
+async def unpacked(batch: Batch) -> Buffer:
+    """Return the batch's unpacked body, from another thread if that may take long."""
     if batch.codec == CODEC_KAFKA and (
         batch.count > _ON_LOOP_ROWS or kept_kafka_batch(batch.body).compression
     ):
@@ -219,7 +229,7 @@ async def take_batches(
     """
     share, worked_s, uncounted, has_room = Share(), 0.0, 0, True
     for batch in batches:
-        body = batch.body if batch.codec == CODEC_NONE else await _unpacked(batch)
+        body = batch.body if batch.codec == CODEC_NONE else await unpacked(batch)
         size = BATCH_HEADER_SIZE + len(body)
         if page.scanned_bytes and page.scanned_bytes + size > bytes_max:
             has_room = False
