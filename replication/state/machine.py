@@ -161,7 +161,7 @@ class StateMachine(SideWork):
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
         batch = build_batch(
             command.body,
-            count=0 if stream.is_link_due else command.count,
+            count=0 if stream.links and stream.is_link_due else command.count,
             span=command.count,
             base_offset=stream.next_offset,
             timestamp=timestamp,

@@ -167,7 +167,7 @@ class Checks:
             self.violate("an older build is left behind", text)
         self.groups.kafka.check_sides(node_id, machine)
         links = [stream.links for stream in machine.streams.values() if stream.links]
-        sides = sorted(machine.held.side_ids())
+        sides = sorted(machine.held.side_ids()) if machine.sides else []
         outcome = repr((machine.feature_level, results, links, sides)).encode()
         digest = xxhash.xxh3_128_digest(bytes(command or b"") + outcome)
         if index <= len(self._applied):

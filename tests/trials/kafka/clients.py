@@ -181,8 +181,8 @@ def until_seen(works: Iterable[Work]) -> None:
 def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
     """Kafka's clients work side by side while leaders get `kill -9`.
 
-    Each sends 100 numbers a second, copies them in transactions if it has them, and consumes them in
-    a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
+    Each sends 100 numbers a second, copies them in transactions if it has them, and consumes them
+    in a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
     """
     names = only.split(",") if only else available()
     with CuteCluster(trial.folder / "cluster") as cluster:
