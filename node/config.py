@@ -250,6 +250,12 @@ class NodeConfig:
         "How fast this node fetches a snapshot, per second: the leader has other work.",
         replica="catchup_bytes_per_s",
     )
+    log_catchup_bytes_per_s: int = _setting(
+        32 * MiB,
+        size(MiB // 16, 1024 * 1024 * MiB),
+        "How fast a follower gains on this leader's log, per second, unless appends wait for it.",
+        replica="log_catchup_bytes_per_s",
+    )
     disk_reserve: int = _setting(
         256 * MiB,
         size(MiB, 1024 * 1024 * MiB),

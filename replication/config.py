@@ -60,6 +60,8 @@ class Limits:
     """Age at which the log moves on to a new file; trimmed records leave it within thrice that."""
     catchup_bytes_per_s: int = 112 * MiB
     """Pace at which a node fetches a snapshot, at most: the leader has other work."""
+    log_catchup_bytes_per_s: int = 32 * MiB
+    """Pace at which a follower gains on the leader's log, at most, unless commits wait for it."""
     disk_reserve_bytes: int = 256 * MiB
     """Room kept free on the disk: appends are refused before it is used up."""
     checkpoint_bytes: int = 64 * MiB

@@ -18,7 +18,8 @@ every member has introduced itself as one that knows it.
         leader epochs and the ids of Kafka's producers differ from those of earlier clusters;
         negative offsets are kept; records may have 16 MiB;
         PutGroup, and commits that name their member: Kafka's groups outlive the leader;
-        HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions
+        HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions;
+        a forced recovery fences the old cluster
 """
 
 from __future__ import annotations

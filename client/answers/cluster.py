@@ -11,8 +11,8 @@ from .decoding import Decoder, field_of, list_of, typed
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One member, as the answering node sees it. `uptime_ms` and all fields after it are None if
-    the member is silent, or runs a build that does not report them.
+    """One member, as the answering node sees it. The fields from `uptime_ms` to `settings` are None
+    if the member is silent, or runs a build that does not report them.
     """
 
     id: str
@@ -57,6 +57,12 @@ class NodeInfo:
     """Number of files that the node's process may open."""
     settings: dict[str, int] | None = None
     """Node settings that should be equal on all nodes, by name; in ms or bytes."""
+    behind_ms: int | None = None
+    """Age of the oldest committed entry that the node lacks; 0 if it has all. Only the leader
+    knows, also of a silent node, and only of the others.
+    """
+    behind_bytes: int | None = None
+    """Size of the committed entries that the node lacks; known like `behind_ms`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +106,12 @@ class ClusterInfo:
     """Limits of which 80 % or more is used."""
     certificate_fault: str | None = None
     """Reason that the answering node cannot use the TLS files on its disk; None if it can."""
+    fenced_by: str | None = None
+    """Id of the cluster that has replaced this one, if the answering node is fenced."""
+    replaces: list[str] = field(default_factory=list)
+    """Ids of the clusters that this one has replaced by forced recovery, and fences."""
+    other_clusters: dict[str, str] = field(default_factory=dict)
+    """Members and former members that now call as nodes of another cluster, each with its id."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh

@@ -93,6 +93,8 @@ class PushedPages:
             raise
         self._next_offset = page.next_offset
         session.see(page.index)
+        if self._subscription is not None and self._caller.has_nearer(self._subscription):
+            self.close()
         return page
 
     def _after(self) -> int | None:

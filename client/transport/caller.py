@@ -186,6 +186,10 @@ class ClusterCaller:
         self._watch.heard(node)
         return head, batches
 
+    def has_nearer(self, subscription: Subscription) -> bool:
+        """Tell whether the subscription is at a far node although a near one would serve it."""
+        return self._endpoints.has_nearer(subscription.node)
+
     def leave_node(self) -> None:
         """Avoid the node that answered last, for a while."""
         self._endpoints.leave(monotonic())
@@ -317,6 +321,8 @@ class ClusterCaller:
 
     def learn(self, cluster: ClusterInfo) -> None:
         """Remember the members, so that writes go straight to the leader, and the feature level."""
+        if cluster.fenced_by is not None:
+            return  # these are the members of a cluster that is over
         members = [(node.id, node.http) for node in cluster.nodes]
         self._endpoints.learn(members, cluster.leader, cluster.term, cluster.applied_index)
         self.session.feature_level = max(self.session.feature_level, cluster.feature_level or 0)
@@ -330,6 +336,8 @@ class ClusterCaller:
         try:
             answer = await self._send(call, node, Attempts(monotonic() + timeout_s))
             if not self.session.may_be(answer.cluster):
+                if self._endpoints.is_given(node):
+                    self.session.warn_of(answer.cluster, node)
                 raise ConnectionError(f"belongs to cluster {answer.cluster}")
             if answer.status != 200:
                 return None

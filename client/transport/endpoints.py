@@ -5,6 +5,8 @@
   given only https URLs uses no http one: tokens and records would go in the clear.
 - A node that failed is set aside, and so is one that was only heard of. No call waits for it while
   there are others: it is probed in the background, and comes back when it answers.
+- Probes also measure distance. What any node can answer goes to a far one only if no near one will
+  do. A node is far once several probes have said so: a single slow answer may be a busy moment.
 """
 
 from __future__ import annotations
@@ -23,6 +25,10 @@ LEARN_S = 30.0
 """Interval at which a client in use refreshes the list of members."""
 LEARN_S_IN_TROUBLE = 5.0
 """Interval of that refresh after a node failed, or an unknown one was named as the leader."""
+FAR_S = 0.01
+"""Time by which a far node's quickest probe exceeds twice that of the nearest node."""
+PROBES_SURE = 3
+"""Number of probes before a node counts as far; as many of the newest are remembered."""
 
 
 @dataclass(slots=True)
@@ -35,6 +41,10 @@ class _Endpoint:
     failures: int = 0
     is_lonely: bool = False
     """True if the node knew no leader when last asked: it may have been removed, and be stale."""
+    is_probed: bool = False
+    """True once a first probe has been sent."""
+    probes_s: tuple[float, ...] = ()
+    """Times that the newest answered probes took."""
 
 
 class Endpoints:
@@ -60,6 +70,7 @@ class Endpoints:
         self._learnt_at = float("-inf")
         self._is_in_trouble = False
         """True if a node has failed or declined since the last refresh."""
+        self._far: set[str] = set()
         self._turn = 0
         """Number of refreshes so far, which picks the node for the next one."""
 
@@ -75,9 +86,9 @@ class Endpoints:
     def candidates(self, *, leader_first: bool) -> list[str]:
         """Return the URLs to ask, best first: all that are not set aside, or else every one.
 
-        The order is: the leader if wanted and known, nodes that know a leader, the node that
-        answered last, members before unlisted nodes, then the order given. Among nodes that are set
-        aside, the one whose probe is due soonest comes first.
+        The order is: the leader if wanted and known, nodes that know a leader, near nodes, the node
+        that answered last, members before unlisted nodes, then the order given. Among nodes that
+        are set aside, the one whose probe is due soonest comes first.
         """
         leader = self._leader_url if leader_first else None
         members = self._url_of.values()
@@ -85,8 +96,8 @@ class Endpoints:
         def rank(endpoint: _Endpoint) -> tuple[float | bool, ...]:
             url = endpoint.url
             due = endpoint.ask_at if endpoint.is_aside else 0.0
-            is_next_best = endpoint.is_lonely, url != self._preferred, url not in members
-            return (due, url != leader, *is_next_best)
+            is_next_best = url in self._far, url != self._preferred, url not in members
+            return (due, url != leader, endpoint.is_lonely, *is_next_best)
 
         known = self._endpoints.values()
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
@@ -155,6 +166,26 @@ class Endpoints:
                 endpoint.failures = 0
                 endpoint.is_aside = False
 
+    def measured(self, url: str, taken_s: float) -> None:
+        """Note the time that the node at `url` took to answer a probe."""
+        if endpoint := self._endpoints.get(url):
+            endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_SURE:]
+            self._find_far()
+
+    def _slow(self) -> list[_Endpoint]:
+        """Return the nodes that have answered all their probes much later than the nearest."""
+        known = [each for each in self._endpoints.values() if each.probes_s]
+        near_s = [min(each.probes_s) for each in known if not (each.is_aside or each.is_lonely)]
+        limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
+        return [each for each in known if min(each.probes_s) > limit_s]
+
+    def _find_far(self) -> None:
+        self._far = {each.url for each in self._slow() if len(each.probes_s) == PROBES_SURE}
+
+    def has_nearer(self, url: str) -> bool:
+        """Tell whether the node at `url` is far, and a read would now go to a near one."""
+        return url in self._far and self.candidates(leader_first=False)[0] not in self._far
+
     def is_still_away(self, url: str, now: float) -> None:
         """Note an unanswered probe of `url`; it counts only against a node that is set aside."""
         endpoint = self._endpoints.get(url)
@@ -167,6 +198,9 @@ class Endpoints:
         """
         if self._preferred == url:
             self._preferred = None
+        if declining := self._endpoints.get(url):
+            declining.probes_s = ()  # being near gives it no precedence until its next probe
+            self._find_far()
         self._is_in_trouble = True
         for endpoint in self._endpoints.values():
             endpoint.ask_at = min(endpoint.ask_at, now + ASIDE_S_FIRST)
@@ -192,8 +226,8 @@ class Endpoints:
             endpoint.ask_at = now + pause
 
     def due(self, now: float) -> list[str]:
-        """Return the URLs to probe now: those whose time aside is over, and one of the others if
-        the list of members is due for a refresh.
+        """Return the URLs to probe now: those whose time aside is over, those whose distance is
+        unsure, and one of the others if the list of members is due for a refresh.
 
         Nodes take turns with the refresh: a removed node does not know the members that came later.
         """
@@ -205,7 +239,13 @@ class Endpoints:
             usable = [endpoint.url for endpoint in known if not endpoint.is_aside]
             due += usable[self._turn % len(usable) :][:1] if usable else []
             self._turn += 1
-        return due
+        if len(known) > 1:
+            unsure = [each for each in self._slow() if len(each.probes_s) < PROBES_SURE]
+            new = [each for each in known if not each.is_probed]
+            due += [each.url for each in (*new, *unsure) if not each.is_aside]
+        for url in due:
+            self._endpoints[url].is_probed = True
+        return list(dict.fromkeys(due))
 
     def learn(
         self,

@@ -158,6 +158,7 @@ class LeaderWatch:
             self._asking[node] = asyncio.create_task(self._ask_one(node, timeout_s))
 
     async def _ask_one(self, node: str, timeout_s: float) -> None:
+        began = monotonic()
         try:
             info = await self._ask(node, timeout_s)
         except ConnectionError as error:
@@ -169,6 +170,7 @@ class LeaderWatch:
         now = self._heard_at[node] = monotonic()
         is_lonely = info is not None and info.leader is None
         self._endpoints.is_there(node, now, is_lonely=is_lonely)
+        self._endpoints.measured(node, now - began)
         if info is not None:
             self._learn(info)
             self._judge(View(node, info.term, _leader_in(info)), now)

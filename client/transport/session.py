@@ -23,6 +23,8 @@ class Session:
     _other: str | None = None
     """Id of another cluster whose nodes have answered."""
     _other_at: float = float("-inf")
+    _warned_of: tuple[str | None, str | None] | None = None
+    """This session's cluster and the other one, at the last warning."""
 
     def see(self, index: int) -> None:
         self.index = max(self.index, index)
@@ -43,6 +45,17 @@ class Session:
     def may_be(self, cluster: str | None) -> bool:
         """Tell whether `cluster` can be this session's; an unknown id matches any."""
         return None in (cluster, self.cluster) or cluster == self.cluster
+
+    def warn_of(self, cluster: str | None, node: str) -> None:
+        """Log, once, that the given address `node` leads to another cluster than this session's."""
+        if self._warned_of != (self.cluster, cluster):
+            self._warned_of = self.cluster, cluster
+            _log.warning(
+                "two clusters answer: this client uses %s, and %s belongs to %s; see `cute doctor`",
+                self.cluster,
+                node,
+                cluster,
+            )
 
     def follow_cluster(self, since: float) -> bool:
         """Switch to the other cluster if only its nodes answered after `since`; tell if so."""

@@ -43,6 +43,14 @@ groups:
           summary: Just a majority of the nodes is left. If one more stops, nothing can be appended.
           runbook: docs/runbooks/peer-down.md
 
+      - alert: CuteFollowerBehind
+        expr: max by (peer) (cute_follower_behind_seconds{job="cute"}) > 60
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.peer }} lacks the appends of the last {{ $value | humanizeDuration }}. They are lost if only it is left."
+          runbook: docs/runbooks/slow.md
+
       - alert: CuteAppendsRefused
         expr: max(cute_appends_refused{job="cute"}) > 0
         for: 10s
@@ -121,6 +129,13 @@ groups:
         annotations:
           summary: These nodes belong to another cluster than within the last day. Was that meant?
           runbook: docs/runbooks/majority-gone.md
+
+      - alert: CuteFenced
+        expr: cute_fenced{job="cute"} == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} belongs to a cluster that was replaced, and may have records that no other node has."
+          runbook: docs/runbooks/two-clusters.md
 
       - alert: CuteGroupLag
         expr: max(cute_group_lag_max{job="cute"}) > 100000 and deriv(max(cute_group_lag_max{job="cute"})[1h:1m]) > 0

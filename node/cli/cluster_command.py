@@ -20,6 +20,8 @@ from .positions import seconds_type
 
 CATCH_UP_S: Final = 3.0
 """Longest wait of `can-stop` for nodes that are catching up."""
+LATE_MS: Final = 1_000
+"""Time behind from which `status` names a voter; it always names learners."""
 COLUMNS: Final = (
     "ID",
     "STATE",
@@ -199,6 +201,10 @@ def _print_status(info: ClusterInfo) -> None:
         f"leader {info.leader or 'none'}, term {info.term}, commit index {info.commit_index}, "
         f"feature level {info.feature_level}"
     )
+    if info.fenced_by is not None:
+        print(f"{info.node} is fenced: cluster {info.fenced_by} has replaced {info.cluster_id}")
+    for node, cluster_id in info.other_clusters.items():
+        print(f"{node} runs as a node of another cluster, {cluster_id}")
     for node, reason in info.waits_for.items():
         print(f"{info.node} waits for {node}: it {reason}")
     rows = [[in_words(cell) for cell in _row(node, info)] for node in info.nodes]
@@ -206,6 +212,10 @@ def _print_status(info: ClusterInfo) -> None:
     if not sys.stdout.isatty():
         rows.insert(0, list(COLUMNS))
     print_table(COLUMNS, rows)
+    for each in info.nodes:
+        if each.behind_ms is not None and (each.role != "voter" or each.behind_ms >= LATE_MS):
+            age, size = in_words(Span(each.behind_ms)), in_words(Size(each.behind_bytes or 0))
+            print(f"{each.id} is {age} and {size} behind")
 
 
 def _row(node: NodeInfo, info: ClusterInfo) -> tuple[object, ...]:

@@ -13,6 +13,7 @@ from msgspec.structs import astuple
 
 from ...client import Record
 from ...common.headers import from_stored
+from ...replication.engine.fenced_folder import fence_of, is_unshared
 from ...replication.inspection.dump import Dump, Row, Selection, UnknownName
 from ...replication.inspection.export import records
 from ...replication.inspection.verification import Verification
@@ -88,15 +89,17 @@ def dump(
 @log.command(epilog="Example: cute log export cute-data/n1/data --stream orders > orders.jsonl")
 @_folder_argument
 @click.option("--stream", metavar="NAME", required=True, help="The stream to print.")
-def export(path: str, stream: str) -> None:
+@click.option("--unshared", is_flag=True, help="Of a fenced node: only what the new cluster lacks.")
+def export(path: str, stream: str, unshared: bool) -> None:
     """Print the records of a stream in the folder of the stopped node in DIR as lines of JSON.
 
     `cute import` takes them. Also the last ones are there that perhaps no other node had.
     """
     with _opened(path) as folder:
         exported = 0
+        is_wanted = is_unshared(fence_of(folder)) if unshared else lambda _: True
         try:
-            for told_as, record in records(folder, stream):
+            for told_as, record in records(folder, stream, is_wanted):
                 exported += 1
                 offset, timestamp, key, value, headers = astuple(record)
                 shown = Record(value, key, from_stored(headers), timestamp, offset)

@@ -8,6 +8,8 @@ from datetime import UTC, datetime
 
 import click
 
+from ...common.units import about_size
+from ...replication.engine.fenced_folder import fence_in, overrule, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
 from ...replication.inspection.survey import StreamExtent, Survey, survey
 from ...storage.errors import FolderLocked, StorageError
@@ -15,7 +17,7 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from ..addresses import Address
 from ..setting_values import parse_cluster
 from .connect import json_option
-from .output import print_json, print_table
+from .output import print_json, print_result, print_table
 from .positions import LocalPath
 
 cluster_option = click.option(
@@ -59,18 +61,23 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
 @click.option("--id", "node", metavar="ID", required=True, help="The node whose data it is.")
 @cluster_option
 @click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster that is lost.")
+@click.option("--rehearsal", is_flag=True, help="The old cluster lives: never fence it.")
 @json_option
-def force_(path: str, node: str, cluster: str, confirm: str | None, as_json: bool) -> None:
+def force_(
+    path: str, node: str, cluster: str, confirm: str | None, rehearsal: bool, as_json: bool
+) -> None:
     """Make a new cluster of the data of the stopped node in DIR.
 
     Take the node that `cute recover inspect` says is ahead. Whatever was acknowledged and is not in
     its log is lost. The old cluster's log and checkpoint are kept in a folder inside DIR.
+
+    Nodes of the old cluster that reach the new one at a member's address are fenced: they stop.
     """
     addresses = cluster_of(cluster, node)
     if confirm is None:
         raise click.UsageError(f"say which cluster is lost: --confirm {_survey(path).cluster_id}")
     try:
-        done = force(path, node, addresses, confirm)
+        done = force(path, node, addresses, confirm, is_rehearsal=rehearsal)
     except (StorageError, OSError) as error:
         raise click.ClickException(_told(path, error)) from error
     if as_json:
@@ -79,7 +86,53 @@ def force_(path: str, node: str, cluster: str, confirm: str | None, as_json: boo
         print(
             f"the old log and checkpoint are in {path}/{done.kept_in}; remove it when all is well"
         )
+        if done.fences:
+            print("nodes of the old cluster are fenced once they reach the new one, and no sooner")
+        elif not rehearsal:
+            print("the old cluster is below feature level 6 and cannot be fenced: keep it stopped")
         print_recovery(done, [name for name in addresses if name != node])
+
+
+@recover.command("rejoin", epilog="Example: cute recover rejoin cute-data/n1/data")
+@click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
+@click.option("--discard", is_flag=True, help="Give up the records that the new cluster lacks.")
+@json_option
+def rejoin_(path: str, discard: bool, as_json: bool) -> None:
+    """Pass the stopped, fenced node in DIR to the cluster that has replaced its own.
+
+    It keeps the records that both clusters have, and fetches only the rest. If it has records that
+    the new cluster lacks, this names their streams and changes nothing.
+    """
+    try:
+        done = rejoin(path, discards=discard)
+    except (StorageError, OSError) as error:
+        raise click.ClickException(_told(path, error)) from error
+    text = (
+        f"{done.node} belongs to cluster {done.cluster_id}, and keeps {about_size(done.kept_bytes)}"
+        ": start it, and `cute cluster add` it unless it is a member"
+    )
+    print_result(asdict(done), text, as_json=as_json)
+
+
+@recover.command(epilog="Example: cute recover unfence cute-data/n1/data --confirm CLUSTER_ID")
+@click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
+@click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster that is given up.")
+@json_option
+def unfence(path: str, confirm: str | None, as_json: bool) -> None:
+    """Let the stopped node in DIR go on, although another cluster has replaced its own.
+
+    Stop that other cluster first, for good: it never fences this node again, and both would take
+    appends at the same offsets. Do this on every node of the old cluster.
+    """
+    try:
+        if confirm is None:
+            given_up = fence_in(path).new_cluster_id
+            raise click.UsageError(f"say which cluster is given up: --confirm {given_up}")
+        node = overrule(path, confirm)
+    except (StorageError, OSError) as error:
+        raise click.ClickException(_told(path, error)) from error
+    text = f"cluster {confirm} fences {node} no more: start it"
+    print_result({"node": node, "overruled": confirm}, text, as_json=as_json)
 
 
 def cluster_of(text: str, node: str) -> dict[str, Address]:

@@ -18,7 +18,7 @@ def hello(context: Context, frame_bytes_max: int, requests_max: int, *, needs_to
         status.leader_id if status else None,
         frame_bytes_max,
         requests_max,
-        status.cluster_id if status else None,
+        status.clients_cluster_id if status else None,
         needs_token,
         int(1000 * frames.BEAT_S),
     )

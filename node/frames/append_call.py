@@ -167,5 +167,5 @@ def _sent(payload: bytes) -> tuple[Sent, float]:
 def _no_leader(replica: Replica) -> Problem:
     """Return the problem `no_leader`, with the leader's address if it is known."""
     leader, url = replica.status.leader_id, replica.status.leader_http
-    detail = "nobody leads at the moment" if leader is None else f"the leader is {leader}"
+    detail = replica.status.why_leaderless if leader is None else f"the leader is {leader}"
     return Problem("no_leader", detail, leader=leader, leader_http=url)

@@ -66,8 +66,8 @@ def stamp(
     headers["X-Frame-Options"] = "DENY"
     headers["Cute-Request-Id"] = request_id
     replica = context.replica if is_known else None
-    if replica and replica.status.cluster_id:
-        headers["Cute-Cluster"] = replica.status.cluster_id
+    if replica and replica.status.clients_cluster_id:
+        headers["Cute-Cluster"] = replica.status.clients_cluster_id
     if "Cute-Node" in headers:
         return
     headers["Cute-Node"] = context.config.id

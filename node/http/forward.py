@@ -285,7 +285,7 @@ class _Attempt:
     def _refusal(self) -> Problem:
         leader = self._replica.status.leader_id
         if leader is None:
-            return Problem("no_leader", "nobody leads at the moment", leader=None)
+            return Problem("no_leader", self._replica.status.why_leaderless, leader=None)
         return Problem("no_leader", f"the leader, {leader}, cannot be reached", leader=leader)
 
 

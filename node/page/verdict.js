@@ -28,6 +28,7 @@ export function verdict({ cluster, problem }) {
   if (problem && !cluster) return silence(problem);
   if (!cluster) return { level: "wait", title: "Looking at the cluster …", troubles: [] };
   if (problem) return silence(problem);
+  if (cluster.fenced_by) return fenced(cluster);
   const troubles = troublesOf(cluster);
   if (!cluster.leader) return noLeader(cluster, troubles);
   if (refusesAppends(cluster)) {
@@ -73,6 +74,16 @@ function silence(problem) {
   };
 }
 
+function fenced({ node, cluster_id, fenced_by }) {
+  return {
+    level: "bad",
+    title: `${node} is fenced: another cluster has replaced this one.`,
+    detail: `It belongs to ${cluster_id}, and serves nothing. Clients belong to ${fenced_by} now.`,
+    runbook: "two-clusters",
+    troubles: [],
+  };
+}
+
 function noLeader(cluster, troubles) {
   const waits = Object.entries(cluster.waits_for ?? {});
   const reasons = waits.map(([node, reason]) => `${node} ${reason}`);
@@ -89,7 +100,11 @@ function noLeader(cluster, troubles) {
 
 function troublesOf(cluster) {
   const versions = new Set(cluster.nodes.map((node) => node.version).filter(Boolean));
-  const found = [];
+  const found = Object.entries(cluster.other_clusters ?? {}).map(([node, id]) => ({
+    title: `${node} runs as a node of another cluster.`,
+    advice: `That is ${id}. Keep clients away from it; stop it, or let it join this one.`,
+    runbook: "two-clusters",
+  }));
   for (const node of cluster.nodes) {
     const say = (title, advice, facts) => found.push({ node: node.id, title, advice, ...facts });
     if (!isHeard(node, cluster)) {

@@ -67,6 +67,11 @@ class Alarms:
 
 def troubles(status: ClusterStatus) -> Iterator[Trouble]:
     """Yield everything that is wrong at this moment."""
+    if status.fenced_by is not None:
+        yield Trouble("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
+        return
+    for name, cluster_id in status.other_clusters.items():
+        yield Trouble("a node is of another cluster", "two-clusters", {"cluster": cluster_id}, name)
     nodes = {node.id: node for node in status.nodes}
     me, leader = nodes.get(status.node), nodes.get(status.leader or "")
     if leader is None and status.waits_for:

@@ -26,6 +26,7 @@ from ..errors import (
 from ..order.order import Order
 from ..partitions import partition_name, partitions_of
 from ..raft.core import RaftCore
+from ..raft.fence import why_fenced
 from ..search.searches import Searches
 from ..state.repeats import receipt
 from ..state.stream import Stream, describe
@@ -98,6 +99,8 @@ class Reads(BatchReads):
     def check_synced(self) -> None:
         """Raise NotReady until this node has caught up."""
         if not self.is_synced:
+            if self._core.members.fenced_by is not None:
+                raise NotReady(why_fenced(self._core.members.fenced_by))
             raise NotReady("this node has not caught up since it started")
 
     def find(self, name: str, stream_id: str | None = None) -> Stream:
@@ -314,4 +317,4 @@ class Reads(BatchReads):
 
 def lag_ms(core: RaftCore) -> int:
     """Return the milliseconds since this node last heard from the leader; 0 on the leader."""
-    return int(min(core.silence_s() * 1000, 2**53))
+    return int(core.silence_s() * 1000)

@@ -15,6 +15,7 @@ from ..limits import LimitUse
 from ..measures import DamagedPlace, Vitals
 from ..peers.peers import Peers
 from ..raft.core import RaftCore
+from ..raft.fence import why_fenced
 from ..raft.members import Member
 from ..runtime import clock
 from .backups import BACKUPS
@@ -43,6 +44,25 @@ class Status:
     def cluster_id(self) -> str | None:
         """The cluster's id; None until a new node has heard of its cluster."""
         return self._core.members.cluster_id
+
+    @property
+    def fenced_by(self) -> str | None:
+        """Id of the cluster that has replaced this node's, once that holds across a restart."""
+        fence = self._engine.background.kept_fence
+        return fence.new_cluster_id if fence is not None else None
+
+    @property
+    def clients_cluster_id(self) -> str | None:
+        """Id of the cluster that clients belong to. A fenced node names its successor: a client
+        stays with its cluster as long as any node answers for that.
+        """
+        return self.fenced_by or self.cluster_id
+
+    @property
+    def why_leaderless(self) -> str:
+        """The words in which a node without a leader refuses a write."""
+        fence = self._core.members.fenced_by
+        return "nobody leads at the moment" if fence is None else why_fenced(fence)
 
     @property
     def term(self) -> int:
@@ -84,6 +104,14 @@ class Status:
         """True if there is a leader and this node has caught up since it started."""
         return self._core.synced and self.leader_id is not None
 
+    @property
+    def is_standing_copy(self) -> bool:
+        """True for a learner that stays one and has caught up since it started: it is there for
+        local reads, which need no leader.
+        """
+        me = self._core.members.newest.get(self._config.id)
+        return self._core.synced and me is not None and not (me.is_voter or me.becomes_voter)
+
     def _http_of(self, node: str) -> str | None:
         if node == self._config.id:
             return self._config.http_url
@@ -110,7 +138,7 @@ class Status:
     def cluster(self) -> ClusterStatus:
         members, offsets_ms = self._core.members.newest.members, self._engine.clocks.offsets_ms()
         return ClusterStatus(
-            self._engine.machine.cluster_id,
+            self.cluster_id if self.fenced_by else self._engine.machine.cluster_id,
             self._config.id,
             self.leader_id,
             self._core.term(),
@@ -122,6 +150,9 @@ class Status:
             self.newest_backup_at,
             self._oldest_record_at(),
             [each for each in self.limits() if each.detail],
+            fenced_by=self.fenced_by,
+            replaces=[each.old_cluster_id for each in self._core.members.newest.successions],
+            other_clusters=self._peers.other_clusters.by_node(),
         )
 
     def limits(self) -> list[LimitUse]:
@@ -214,6 +245,7 @@ class Status:
             match = core.match_index(node)
             silences_s = (core.last_seen_s(node), reports.silence_s(node))
             seen_s = min((each for each in silences_s if each is not None), default=None)
+        behind = self._engine.background.lag.behind(node)
         return NodeStatus(
             id=node,
             http=self._http_of(node),
@@ -227,5 +259,7 @@ class Status:
             version=self._version_of(node),
             drained=member.is_drained,
             round_trip_ms=reports.round_trip_ms(node),
+            behind_ms=None if behind is None else behind.ms,
+            behind_bytes=None if behind is None else behind.bytes,
             **reports.health_of(node).status_fields(),
         )

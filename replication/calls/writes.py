@@ -25,6 +25,7 @@ from ..errors import (
     ShuttingDown,
     Throttled,
 )
+from ..raft.fence import why_fenced
 from ..runtime import clock
 from ..state.commands import (
     AddPartitions,
@@ -314,6 +315,8 @@ class Writes:
             raise ShuttingDown("this node is shutting down")
         core = self._engine.core
         if not core.is_leader:
+            if core.members.fenced_by is not None:
+                raise NoLeader(why_fenced(core.members.fenced_by))
             leader = core.leader_id()
             raise NotLeader(leader) if leader is not None else NoLeader("nobody leads right now")
         waiting_bytes = self._engine.batcher.held_bytes

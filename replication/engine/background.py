@@ -7,6 +7,7 @@
     indexer       secondary indexes follow what is applied
     capacity      the disk's free room
     reports       health and clocks, exchanged between nodes
+    lag           how far each member is behind
 
 All parts are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
 """
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from concurrent.futures import Future
 from functools import partial
 
 from ..compaction.compactor import Compactor
@@ -28,10 +30,13 @@ from ..indexes.indexer import Indexer
 from ..raft.messages import Message, RepairData, RepairRead, SnapshotData, SnapshotRead
 from ..repair.repairs import Repairs
 from ..runtime import clock
+from ..runtime.runtime import WorkerThread
 from ..snapshots.exchange import SnapshotExchange
+from ..snapshots.neighbours import Neighbours
 from ..state import retention
 from ..state.commands import Tick
 from .clocks import Clocks
+from .follower_lag import FollowerLag
 from .reports import Reports
 
 logger = logging.getLogger(__name__)
@@ -61,6 +66,11 @@ class Background:
         self._machine = context.machine
         self._limits = limits = context.limits
         self._propose = context.propose
+        self._core.catchup_bytes_per_s = limits.log_catchup_bytes_per_s
+        self._jobs = context.jobs
+        self._folder = context.folder
+        self.kept_fence = self._keeps_fence = context.core.members.fenced_by
+        """The fence once it is in the data folder; operators are told of it no sooner."""
         self.poll_at = float("-inf")
         """Time of the next poll of all parts; `persistence.write_at` may come first."""
         self.room_bytes = 0.0
@@ -81,12 +91,14 @@ class Background:
         )
         self.persistence = Persistence(context)
         self.repairs = Repairs(context, self.persistence.renew)
+        self.lag = FollowerLag(context.core)
         self.reports = Reports(
             context.core,
             clocks,
             self.capacity,
             context.measures,
             self.repairs,
+            self.lag,
             shared_settings(context.core.timing, limits),
         )
         self.compactor = Compactor(context, self.repairs, clocks.log_ms)
@@ -101,6 +113,7 @@ class Background:
         )
         self.snapshots = SnapshotExchange(
             context,
+            Neighbours(context.core.node_id, self.reports.distances),
             on_fetched=on_outdated,
             on_damaged=self.persistence.renew,
             on_rotten=self.repairs.report,
@@ -110,6 +123,7 @@ class Background:
         """Hand changed settings to the parts that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
+        self._core.catchup_bytes_per_s = limits.log_catchup_bytes_per_s
         self.snapshots.pace(limits.catchup_bytes_per_s)
         self.reports.settings = shared_settings(self._core.timing, limits)
 
@@ -120,7 +134,10 @@ class Background:
     def poll(self, now: float, *, log_hangs: bool) -> None:
         self.poll_at = now + PERIOD_S
         core, snapshots = self._core, self.snapshots
+        if core.members.fenced_by is not self._keeps_fence:
+            self._keep_fence()
         self._clocks.poll(now)
+        self.lag.poll(now)
         self.reports.poll(now)
         self._watch_disk(now, log_hangs=log_hangs)
         # Only with an entry of its own term applied does a leader's state hold all earlier commits.
@@ -129,11 +146,15 @@ class Background:
             self._keep_time(now)
             self._leave_if_drained(now)
         snapshots.poll()
+        is_fetching = snapshots.fetching_index is not None
+        if is_fetching and self.lag.fetched_bytes is None:
+            self.reports.hurry()  # neighbours wait for this node instead of fetching the same
+        self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
         self.repairs.poll()
         self.compactor.poll(
             now,
             is_serving=snapshots.pinned_index is not None,
-            is_fetching=snapshots.fetching_index is not None,
+            is_fetching=is_fetching,
         )
         self.indexer.poll(now, is_synced=core.synced)
         self.persistence.poll(snapshots.pinned_index, is_synced=core.synced)
@@ -148,6 +169,18 @@ class Background:
             self.repairs.on_read(peer, message)
         elif isinstance(message, RepairData) and not self.compactor.on_data(peer, message):
             self.repairs.on_data(peer, message)
+
+    def _keep_fence(self) -> None:
+        """Write a new fence to the data folder, so that it holds after a restart."""
+        fence = self._core.members.fenced_by
+        assert fence is not None
+
+        def kept(done: Future[None]) -> None:
+            done.result()
+            self.kept_fence = fence
+
+        self._keeps_fence = fence
+        self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_fence, fence), kept)
 
     def _propose_trims(self, now: float) -> None:
         """Propose trims for the records that no retention setting keeps."""

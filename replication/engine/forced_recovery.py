@@ -5,7 +5,7 @@ The log up to its end counts as committed, whoever had it. All that follows from
 checkpoint, which replaces the old one by a rename, as any checkpoint does: before that the folder
 belongs to the old cluster, after it to the new one. The new cluster has another id, so that no node
 with data of the old one is heard. This node alone votes in it at first; the others join with empty
-disks.
+disks. Unless it is a rehearsal or made of a backup, it fences the old one (`raft/fence.py`).
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from ...storage.errors import StorageError
 from ...storage.filesystem import OS_FILES, FileSystem
 from ...storage.folder import checkpoint
 from ...storage.folder.data_folder import NODE_NAME
+from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
 from ..config import Address, ReplicaConfig
 from ..inspection.survey import StreamExtent, extents, replay
-from ..raft.members import Config, bootstrapped_anew
+from ..raft.members import Config, bootstrapped_anew, succeeding
 from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
 from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
@@ -63,6 +64,8 @@ class Recovery:
     """Time of the recovery, ms since the epoch."""
     kept_in: str
     """Folder inside the data folder with the old checkpoint and log, or the backup's address."""
+    fences: bool = False
+    """True if nodes of the old cluster stop when they meet the new one."""
 
 
 def force(
@@ -71,6 +74,7 @@ def force(
     cluster: Mapping[str, Address],
     confirmed: str,
     *,
+    is_rehearsal: bool = False,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Make the data of `node` in the folder `path` a new cluster of the nodes in `cluster`.
@@ -87,10 +91,10 @@ def force(
             raise NotConfirmed(f"{path} is not complete: its damaged data was set aside")
         if old_id != confirmed:
             raise NotConfirmed(f"{path} has data of cluster {old_id}, not of {confirmed}")
-        _apply_all(recovered)
+        apply_all(recovered)
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)
-        return bootstrap_anew(recovered, cluster, kept_in, files=files)
+        return bootstrap_anew(recovered, cluster, kept_in, fences=not is_rehearsal, files=files)
 
 
 def bootstrap_anew(
@@ -98,11 +102,13 @@ def bootstrap_anew(
     cluster: Mapping[str, Address],
     kept_in: str,
     *,
+    fences: bool = False,
     files: FileSystem = OS_FILES,
 ) -> Recovery:
     """Bootstrap a new cluster from the folder's applied state. Blocks; raises OSError.
 
-    `kept_in`: where the old cluster's data can still be found.
+    `kept_in`: where the old cluster's data can still be found. `fences`: the new cluster stops the
+    old one, if that is at feature level 6 or above.
     """
     machine, folder = recovered.machine, recovered.folder
     done = Recovery(
@@ -114,6 +120,7 @@ def bootstrap_anew(
         extents(machine),
         time.time_ns() // 1_000_000,
         kept_in,
+        fences and machine.feature_level >= 6,
     )
     _bootstrap(recovered, cluster, done)
     snapshot = Snapshot(machine)
@@ -124,7 +131,8 @@ def bootstrap_anew(
     return done
 
 
-def _apply_all(recovered: Recovered) -> None:
+def apply_all(recovered: Recovered) -> None:
+    """Apply the log to its end, as if it were known to be committed."""
     wal, machine = recovered.wal, recovered.machine
     while machine.applied_index < wal.last_index:
         for entry in wal.load(machine.applied_index + 1, _READ_BYTES)():
@@ -150,7 +158,10 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     index = machine.applied_index + 1
     term = max(recovered.wal.term, machine.applied_term) + 1
     before = machine.members or Config(())
-    machine.settle(index, bootstrapped_anew(before, cluster, folder.node_id, folder.disk_id))
+    members = bootstrapped_anew(before, cluster, folder.node_id, folder.disk_id)
+    origin = folder.node_id, folder.disk_id, done.last_index, done.last_term
+    succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
+    machine.settle(index, succeeding(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id
     # Clients go on with numbers that the old cluster gave them: nobody else may get the same.
     machine.producers.next_id += GIVEN_SINCE

@@ -152,4 +152,8 @@ def _members(config: ReplicaConfig, folder: DataFolder, machine: StateMachine, w
             elif members.cluster_id is None and entry.payload[:1] == COMMAND:
                 members.cluster_id = _cluster_named(entry.payload)
         at = entries[-1].index + 1
+    members.overruled = folder.overruled
+    # The folder may have become a cluster of its own since it was fenced.
+    if folder.fence is not None and folder.fence.old_cluster_id == members.cluster_id:
+        members.fenced_by = folder.fence
     return members

@@ -16,7 +16,9 @@ from ..raft.core import RaftCore
 from ..raft.messages import Hello, Report
 from ..repair.repairs import Repairs
 from ..runtime import clock
+from ..snapshots.neighbours import Distant
 from .clocks import Clocks
+from .follower_lag import FollowerLag
 
 TELL_S = 1.0
 SILENT_S = 3.0
@@ -35,6 +37,7 @@ class Heard:
     """Time of its last report or hello; infinity for builds that send no reports."""
     report: Report | None = None
     round_trip_s: float | None = None
+    round_trip_s_min: float = math.inf
 
 
 class Reports:
@@ -45,6 +48,7 @@ class Reports:
         capacity: Capacity,
         measures: Measures,
         repairs: Repairs,
+        lag: FollowerLag,
         settings: dict[str, int],
     ) -> None:
         """`settings` are the node settings that should be equal on all nodes."""
@@ -54,6 +58,7 @@ class Reports:
         self._measures = measures
         self.settings = settings
         self._repairs = repairs
+        self._lag = lag
         self._heard: dict[str, Heard] = {}
         self._tell_at = float("-inf")
         self._led_at = clock.now()
@@ -83,6 +88,14 @@ class Reports:
         """Return the smoothed round-trip time to `peer`, both nodes' own work included."""
         round_trip_s = self._heard[peer].round_trip_s if self.is_heard(peer) else None
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
+
+    def distances(self) -> dict[str, Distant]:
+        """Return the peers that are heard and have answered a report, by id."""
+        return {
+            peer: Distant(heard.round_trip_s_min, heard.report.reach)
+            for peer, heard in sorted(self._heard.items())
+            if heard.report is not None and heard.round_trip_s is not None and self.is_heard(peer)
+        }
 
     def _health(self) -> Health:
         measures, capacity = self._measures, self._capacity
@@ -117,21 +130,32 @@ class Reports:
             echo = heard.report.sent_us, max(0, now_us - _us(heard.at))
         members = self._core.members
         ids = tuple(member.id for member in members.newest.members)
-        report = Report(self._clocks.own_ms(), self._health(), now_us, echo, (members.index, ids))
+        listed, reach = (members.index, ids), self._lag.told()
+        report = Report(self._clocks.own_ms(), self._health(), now_us, echo, listed, reach)
         self._core.gate.post(peer, report)
 
     def heard(self, peer: str, report: Report) -> None:
         now = clock.now()
         heard = self._heard[peer]
+        is_first = heard.report is None
         heard.at, heard.report = now, report
         if report.echo is not None:
             sent_us, held_us = report.echo  # this node's send time, and the peer's delay since
             taken_s = max(0.0, now - (sent_us + held_us) / 1e6)
             before_s = taken_s if heard.round_trip_s is None else heard.round_trip_s
             heard.round_trip_s = before_s + (taken_s - before_s) / STEADY
+            heard.round_trip_s_min = min(heard.round_trip_s_min, taken_s)
         self._clocks.heard(peer, report.wall_ms)
         if report.members is not None:
             self._core.members.hear(peer, *report.members)
+        if report.reach is not None:
+            self._lag.heard(peer, report.reach)
+            if is_first or report.echo is None:
+                self.tell(peer)  # both know the round trip before either fetches a snapshot
+
+    def hurry(self) -> None:
+        """Have the next poll send the reports."""
+        self._tell_at = float("-inf")
 
     def poll(self, now: float) -> None:
         """Send the reports if they are due; called periodically."""

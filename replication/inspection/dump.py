@@ -254,7 +254,7 @@ def _command(command: msgspec.Struct) -> Row:
 
 def _shown(struct: msgspec.Struct) -> Row:
     fields = zip(struct.__struct_encode_fields__, msgspec.structs.astuple(struct), strict=True)
-    return {name: _value(value) for name, value in fields}
+    return {name: _value(value) for name, value in fields if value is not msgspec.UNSET}
 
 
 def _value(value: Any) -> Any:

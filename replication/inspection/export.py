@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain
 
 from ...storage.batches.batch import Batch
@@ -22,7 +22,9 @@ from .dump import UnknownName
 from .survey import log_behind, replay
 
 
-def records(folder: StoppedFolder, name: str) -> Iterator[tuple[str | None, StoredRecord]]:
+def records(
+    folder: StoppedFolder, name: str, is_wanted: Callable[[Batch], bool] = lambda _: True
+) -> Iterator[tuple[str | None, StoredRecord]]:
     """Yield the records up to the end of the log, whether or not a majority had them. With each
     comes its partition, if the stream has several.
 
@@ -47,7 +49,7 @@ def records(folder: StoppedFolder, name: str) -> Iterator[tuple[str | None, Stor
         told_as = stream.name if len(names) > 1 else None
         of_files = _of_files(folder, stream.id, logs.get(stream.id))
         for batch in chain(of_files, newest.get(stream.id, ())):
-            if batch.next_offset > stream.log_start_offset:
+            if batch.next_offset > stream.log_start_offset and is_wanted(batch):
                 for record in batch.records_from(stream.log_start_offset):
                     yield told_as, record
     if damages:

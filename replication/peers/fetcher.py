@@ -69,6 +69,10 @@ class Fetcher:
     def is_busy(self) -> bool:
         return self._steps is not None
 
+    @property
+    def awaited_peer(self) -> str | None:
+        return self._awaited.peer if self._awaited is not None else None
+
     def begin(self, steps: Steps) -> None:
         """Begin this work, giving up the one under way."""
         self.give_up()

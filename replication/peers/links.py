@@ -18,6 +18,7 @@ import socket
 import ssl
 from typing import Protocol, cast
 
+from ...storage.folder.node_mark import Succession
 from ..config import Address
 from ..raft.messages import (
     FRAME_BYTES_MAX,
@@ -85,6 +86,8 @@ class Hub(Protocol):
         """Note that the node dialled is not `peer`."""
 
     def was_refused(self, peer: str, refusal: Refusal) -> None: ...
+    def replaced(self, peer: str, succession: Succession) -> None:
+        """Note that `peer`, at its listed address, says that this cluster was replaced."""
 
 
 class Refused(Exception):
@@ -215,8 +218,10 @@ class Inbound(asyncio.BufferedProtocol):
 class Outbound(asyncio.Protocol):
     """A connection this node dialled: it only speaks."""
 
-    def __init__(self, peers: Hub, peer: str) -> None:
+    def __init__(self, peers: Hub, peer: str, *, is_listed: bool = False) -> None:
+        """`is_listed`: the log or the settings give this address, not just a caller's `Hello`."""
         self.peer = peer
+        self._is_listed = is_listed
         self.transport: asyncio.Transport
         self.was_refused = False
         self._peers = peers
@@ -262,6 +267,8 @@ class Outbound(asyncio.Protocol):
             if isinstance(message, Refusal):
                 self.was_refused = True
                 self._peers.was_refused(self.peer, message)
+                if message.succession is not None and self._is_listed:
+                    self._peers.replaced(self.peer, message.succession)
         except BadFrame as error:
             logger.warning("a bad answer", extra={"peer": self.peer, "reason": str(error)})
         self.transport.abort()

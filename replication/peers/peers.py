@@ -18,13 +18,16 @@ from collections.abc import Callable, Coroutine
 from itertools import count
 from typing import Any
 
+from ...storage.folder.node_mark import Succession
 from ..config import Address
 from ..levels import NEWEST_LEVEL, build_version
+from ..raft.fence import heed
 from ..raft.members import Members
 from ..raft.messages import PROTOCOL, Hello, Message, Refusal
 from ..tls.certificates import Certificates, node_named_by, reason_of
 from ..tls.handshakes import Handshakes, Knocking, listen, stop_listening
 from ..tls.protocol import connect
+from .admission import OtherClusters, why_refused
 from .links import STRANGERS_MAX, Inbound, Inbox, Outbound, Refused, turn_away
 
 logger = logging.getLogger(__name__)
@@ -66,6 +69,7 @@ class Peers:
         """The reason last logged for each refused node."""
         self.refused_by: dict[str, str] = {}
         """The nodes that refuse this one, each with its reason."""
+        self.other_clusters = OtherClusters()
         self._refusals: Counter[str] = Counter()
         self._is_stranger_until = 0.0
         self._http_url = http_url
@@ -211,9 +215,11 @@ class Peers:
     async def _connect(self, peer: str, address: Address) -> None:
         """Connect to `peer`; a second connection to it ends itself. Raises OSError."""
         tls = self._certificates.current.to_nodes if self._certificates is not None else None
+        member = self.members.newest.get(peer)
+        is_listed = address in (member and member.address, self.members.initial_address(peer))
         try:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
-                await connect(lambda: Outbound(self, peer), address, tls)
+                await connect(lambda: Outbound(self, peer, is_listed=is_listed), address, tls)
         except ssl.SSLError as error:
             self._note(peer, f"no TLS with {address[0]}:{address[1]}: {reason_of(error)}")
             raise
@@ -261,8 +267,11 @@ class Peers:
         if refusal is None and hello.node not in self.addresses:
             refusal = self._receive_guest(hello)
         if refusal is not None:
+            if unproven is None and old is None and hello.node != self.node_id:
+                self.other_clusters.note(hello, self.members)
             self._note(hello.node, refusal.reason)
             raise Refused(refusal)
+        self.other_clusters.forget(hello.node)
         self._turned_away.pop(hello.node, None)
         self.refused_by.pop(hello.node, None)
         self.strangers.pop(link, None)
@@ -327,34 +336,13 @@ class Peers:
             reason = {"peer": peer, "reason": refusal.reason}
             logger.warning("another node refuses this one", extra=reason)
 
+    def replaced(self, peer: str, succession: Succession) -> None:
+        """Fence this node if `succession` ends its cluster; its peers dial again, and are told."""
+        if heed(self.members, peer, succession):
+            for link in self.inbound.values():
+                link.transport.abort()
+
     @property
     def is_stranger(self) -> bool:
         """True if a member has lately refused this node as no member."""
         return asyncio.get_running_loop().time() < self._is_stranger_until
-
-
-def why_refused(hello: Hello, members: Members) -> Refusal | None:
-    """Return the refusal of a node that introduces itself; None if it is welcome.
-
-    A node's own claim to be a member counts only where no leader was heard for long, and never that
-    of a removed node, which still has its key.
-    """
-    if hello.protocol != PROTOCOL:
-        return Refusal(f"protocol {hello.protocol}, here it is {PROTOCOL}", is_stranger=False)
-    if hello.target != members.node_id:
-        return Refusal(f"this is {members.node_id}, not {hello.target}", is_stranger=False)
-    if hello.level < members.feature_level:
-        reason = (
-            f"{hello.node} runs a build that knows feature level {hello.level}, and the cluster is "
-            f"at {members.feature_level}: start it with a newer build"
-        )
-        return Refusal(reason, is_stranger=False)
-    cluster_id = members.cluster_id
-    if cluster_id and hello.cluster_id and hello.cluster_id != cluster_id:
-        return Refusal(f"{hello.node} belongs to cluster {hello.cluster_id}", is_stranger=False)
-    if members.may_be_member(hello.node):
-        return None
-    is_newer = hello.members_index > members.index and cluster_id in (None, hello.cluster_id)
-    if is_newer and members.is_leaderless and hello.node not in members.newest.former:
-        return None
-    return Refusal(f"{hello.node} is not a member of this cluster", is_stranger=not is_newer)

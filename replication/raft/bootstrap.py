@@ -6,6 +6,9 @@ they may have replaced those of a cluster whose data the others still have.
 
 An operator who knows that a node is lost can bootstrap without it (`go_without`), unless a
 connected node has data.
+
+A node that starts gives the learners a moment to answer before it stands: one of them may have
+become the cluster that replaces this one (`fence.py`), and a far site answers later than voters do.
 """
 
 from __future__ import annotations
@@ -13,8 +16,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from collections.abc import Set as AbstractSet
 
+from ..runtime import clock
 from .members import Member, Members
 from .messages import Hello
+
+LEARNERS_S = 2.0
+"""Time after its start for which a node waits for silent learners before it stands."""
 
 
 class Bootstrap:
@@ -27,6 +34,7 @@ class Bootstrap:
         """Each peer's newest `Hello`, by node id."""
         self._lost: frozenset[str] = frozenset()
         """Ids of the nodes that the bootstrap does not wait for."""
+        self._learners_until = clock.now() + LEARNERS_S
 
     def introduced(self, hello: Hello) -> None:
         self._hellos[hello.node] = hello
@@ -46,7 +54,20 @@ class Bootstrap:
         return self._members.may_vote(addressed) and (addressed is not None or not self.with_data())
 
     def may_stand(self) -> bool:
-        return self._members.is_voter and (self._members.is_known or self.may_vote(None))
+        members = self._members
+        is_active = members.is_voter and members.fenced_by is None
+        return is_active and (members.is_known or self.may_vote(None))
+
+    def awaits_learners(self) -> bool:
+        """Return whether this node has just started, and a learner with data has yet to call."""
+        return clock.now() < self._learners_until and any(
+            not member.is_voter and member.disk_id is not None and member.id not in self._hellos
+            for member in self._members.newest.members
+        )
+
+    def has_leader(self) -> None:
+        """Note that a leader was heard: it has asked the learners already."""
+        self._learners_until = float("-inf")
 
     def with_data(self) -> list[str]:
         """Return the connected peers that would not bootstrap a cluster."""

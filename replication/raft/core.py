@@ -16,6 +16,7 @@ Invariants:
 - Replies carry the term and echo the sequence; those of another term are ignored.
 - A voter counts once, and only if it is a member by the newest config in the log (`members.py`).
 - One voter changes at a time, the change before and this term's no-op applied; never the leader.
+- A fenced node takes no message, and commits nothing more (`fence.py`).
 - Apply never passes the durable index; a client hears of an entry after it was applied.
 """
 
@@ -37,7 +38,7 @@ from .leading import Leading
 from .members import Config, Members, encode_config, is_one_step, next_step
 from .messages import Message, TimeoutNow
 from .progress import HandOver, Progress
-from .upstream import CANDIDATE, COMMAND, MEMBERS
+from .upstream import CANDIDATE, COMMAND, FOLLOWER, MEMBERS
 
 logger = logging.getLogger(__name__)
 
@@ -69,12 +70,14 @@ class RaftCore(Leading):
         """Proposals that are not applied yet, by Raft index."""
         self._notice_at: float | None = None
         self._handing_over: HandOver | None = None
+        self._has_next_step = False
+        """True if a learner is to be promoted, or a member has another disk than the log names."""
         super().__init__(members, timing=timing, journal=journal, gate=gate, machine=machine)
 
     def next_wake(self) -> float:
         """Return the time, by `clock.now`, at which the next tick is due at the latest."""
         if self.is_leader:
-            due = self._next_heartbeat
+            due = min(self._next_heartbeat, self._resume_at)
             return due if self._notice_at is None else min(due, self._notice_at)
         soon = clock.now() + 0.01
         return max(self._deadline, soon)
@@ -145,6 +148,8 @@ class RaftCore(Leading):
 
     def receive(self, peer: str, message: Message) -> bool:
         """Handle a message from a peer that has introduced itself. False: no tick is due for it."""
+        if self.members.fenced_by is not None:
+            return True
         handler = self._HANDLERS.get(type(message))
         return handler is not None and handler(self, self._node(peer), message) is not False
 
@@ -185,6 +190,9 @@ class RaftCore(Leading):
         logger.log(
             logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._term}
         )
+        # Not now: a leader that was frozen finds out long after another one has taken over.
+        answers = sorted([clock.now(), *(self._responded.get(node, 0.0) for node in self._others)])
+        self._led_at = max(self._led_at, answers[(len(answers) - 1) // 2])
         self._handing_over = self._notice_at = None
         self._progress = {}
         self._reads.fail()
@@ -245,6 +253,11 @@ class RaftCore(Leading):
             self._responded[node] = clock.now()
         for node in set(self._progress) - targets:
             del self._progress[node]
+        # Voters are sent to first: appends wait for them.
+        in_order = sorted(self._progress.items(), key=lambda item: item[0] in self._learners)
+        self._progress = dict(in_order)
+        step = next_step(self.members.newest, self._disk_ids, lambda _: True)
+        self._has_next_step = step is not None
         self.on_durable()
         if self._handing_over is not None and self._handing_over.target not in self._others:
             self._handing_over = None
@@ -256,10 +269,20 @@ class RaftCore(Leading):
         missing = self.journal.bytes_between(progress.acked, self._wal.last_index)
         return missing <= CAUGHT_UP_BYTES
 
+    def _may_be_promoted(self, peer: str) -> bool:
+        """Return whether a learner has caught up, or keeps up: a far one always lacks bytes."""
+        if self._is_caught_up(peer):
+            return True
+        progress = self._progress.get(self._node(peer))
+        if progress is None or progress.acked < self.members.index:
+            return False
+        taken_s = max(progress.round.previous_s, clock.now() - progress.round.began_at)
+        return taken_s < self.timing.election_timeout_s_min
+
     def _change_by_itself(self) -> None:
         """Append the next automatic change: a new disk under a known id, or a promotion."""
         if self.may_change_members():
-            step = next_step(self.members.newest, self._disk_ids, self._is_caught_up)
+            step = next_step(self.members.newest, self._disk_ids, self._may_be_promoted)
             if step is not None:
                 self._append_config(step)
 
@@ -271,11 +294,13 @@ class RaftCore(Leading):
             return True
         if not self.is_leader:
             return False
-        return self._may_commit() or len(self._counted) < len(self._progress)
+        return self._may_commit() or self._has_next_step
 
     # ---- the tick
 
     def _onTick(self, timeToWait: float = 0.0) -> None:  # noqa: N802, N803
+        if self.members.fenced_by is not None:
+            self._retire()
         committed = self._commit
         if self._is_stock_tick_due():
             super()._onTick(0.0)
@@ -288,14 +313,18 @@ class RaftCore(Leading):
         self._replicate_new()
         if self._reads.waiting:
             self._reads.check(self._echoed, self._quorum)
-        # Only a learner, or a voter with another disk than the log names, calls for a change.
-        if len(self._counted) < len(self._progress):
+        if self._has_next_step:
             self._change_by_itself()
         if self._handing_over is not None:
             self._hand_over_when_ready(self._handing_over)
 
     tick = _onTick
     """Run the timers that are due, and act on the messages since the last tick."""
+
+    def _retire(self) -> None:
+        """Stop leading, following and serving: the new cluster has other records at our offsets."""
+        self._SyncObj__setState(FOLLOWER)
+        self._leader, self.synced = None, False
 
     def _is_stock_tick_due(self) -> bool:
         """Return whether pysyncobj has timers, votes, commits or apply to do; seldom so."""
@@ -307,8 +336,8 @@ class RaftCore(Leading):
 
     def _replicate_new(self) -> None:
         round_needed = bool(self._reads.waiting) and self._reads.start_round(self._sequence)
-        if self._kick or round_needed:
-            self._kick = False
+        if self._kick or round_needed or clock.now() >= self._resume_at:
+            self._kick, self._resume_at = False, float("inf")
             for node in self._progress:
                 self._replicate(node, heartbeat=round_needed)
             if all(progress.told_commit >= self._commit for progress in self._progress.values()):

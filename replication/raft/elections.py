@@ -141,10 +141,6 @@ class Elections(SyncObj):  # type: ignore[misc]
     def term(self) -> int:
         return self._term
 
-    def silence_s(self) -> float:
-        """Return the seconds since the leader was last heard; 0 on the leader."""
-        return 0.0 if self.is_leader else clock.now() - self._heard
-
     def last_seen_s(self, peer: str) -> float | None:
         """Return the seconds since `peer` answered this leader or led this follower, if known."""
         node = self._node(peer)
@@ -290,6 +286,9 @@ class Elections(SyncObj):  # type: ignore[misc]
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
         """Run the pre-vote; stock code calls this before an election, and starts it if True."""
         if not self.bootstrap.may_stand():
+            return False
+        if self.bootstrap.awaits_learners():
+            self._deadline = clock.now() + self._head_start()  # or all would stand at once
             return False
         if self._leaves_it_to_others():
             return False

@@ -63,6 +63,8 @@ class Following(Elections):
         """A term, and the Raft index up to which this log is known to match that leader's."""
         self._patience_s = 0.0
         """Time for which the leader may be silent before this node stands for election."""
+        self._led_at = clock.now()
+        """Time at which this node last heard a leader, or a majority as the leader, or started."""
         self._alive_at = float("-inf")
         """Earliest time for the next `Alive`."""
         self.offered: tuple[str, SnapshotOffer] | None = None
@@ -76,6 +78,10 @@ class Following(Elections):
 
     def applied_index(self) -> int:
         return self._applied
+
+    def silence_s(self) -> float:
+        """Return the seconds since a leader was last heard, or since the start; 0 on the leader."""
+        return 0.0 if self.is_leader else clock.now() - self._led_at
 
     # ---- messages from the leader
 
@@ -130,9 +136,11 @@ class Following(Elections):
         elif self.is_leader:
             raise Fatal(f"two leaders in term {self._term}: {self.node_id} and {node.id}")
         self._SyncObj__setState(FOLLOWER)
-        self._heard, self._pre_vote = clock.now(), None
+        self._heard = self._led_at = clock.now()
+        self._pre_vote = None
         if self._leader != node:
             self._leader = node
+            self.bootstrap.has_leader()
             self._patience_s = self._election_timeout()
             logger.info("follows", extra={"leader": node.id, "term": self._term})
         if not self._transfer_pending:

@@ -7,7 +7,7 @@ import logging
 from pysyncobj.node import Node
 
 from ...storage.wal.wal import Entry
-from ..config import Timing
+from ..config import Limits, Timing
 from ..runtime import clock
 from .following import Following, Machine
 from .gate import Gate
@@ -21,7 +21,7 @@ from .messages import (
     SnapshotOffer,
     pack_entries,
 )
-from .progress import Progress, SnapshotMark
+from .progress import Pace, Progress, Round, SnapshotMark
 from .read_index import ReadGate
 
 logger = logging.getLogger(__name__)
@@ -30,6 +30,8 @@ BATCH_BYTES = 1 << 20
 """Size at which an AppendEntries is closed; a larger entry travels alone."""
 WINDOW_BYTES = 8 << 20
 """Bytes sent to one follower and not acknowledged yet, at most."""
+GATHER_S = 0.02
+"""Time for which entries gather for a learner that has yet to acknowledge earlier ones."""
 
 
 class Leading(Following):
@@ -48,7 +50,11 @@ class Leading(Following):
         """The snapshot for followers that the log cannot serve; set by `SnapshotExchange`."""
         self.needs_snapshot = False
         """True if a follower needs entries from before the log's start."""
+        self.catchup_bytes_per_s = Limits().log_catchup_bytes_per_s
+        """Pace at which a follower that the commits do not need may gain on the log's end."""
         self._progress: dict[Node, Progress] = {}
+        self._resume_at = float("inf")
+        """Time at which entries that are held back may be sent."""
         self._kick = False
         """True if the next tick has something to send."""
         self._packed: tuple[int, int, int, list[Entry]] | None = None
@@ -90,6 +96,9 @@ class Leading(Following):
             again = was_full or progress.is_full
             self._next[node] = max(0 if again else self._next[node], progress.acked + 1)
             self._count(node, progress)
+            if progress.acked >= progress.round.end_index and node in self._learners:
+                now = clock.now()
+                progress.round = Round(self._wal.last_index, now, now - progress.round.began_at)
             self._kick = self._kick or self._next[node] <= self._wal.last_index
         elif reply.sequence > progress.rewound_at:
             self._rewind(node, progress, reply)
@@ -158,7 +167,7 @@ class Leading(Following):
             if start <= journal.base_index:
                 self._offer_snapshot(node, heartbeat=heartbeat)
                 return
-            entries = self._sendable(start, progress)
+            entries = self._sendable(node, start, progress)
             if not entries and not heartbeat:
                 return
             self._sequence += 1
@@ -182,28 +191,67 @@ class Leading(Following):
             offer = SnapshotOffer(self._term, self._sequence, mark.index, mark.term, mark.size)
             self.gate.post(node.id, offer)
 
-    def _sendable(self, start: int, progress: Progress) -> list[Entry]:
+    def _sendable(self, node: Node, start: int, progress: Progress) -> list[Entry]:
         journal = self.journal
         if start > journal.last_index or progress.is_full:
             return []
         if journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
             return []
-        return journal.read(start, BATCH_BYTES) or []
+        now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
+        due = self._paced_at(progress.pace, now) if is_paced else now
+        if node in self._learners and start > progress.acked + 1:
+            # A near learner answers at once. A far one gets few large messages, as they are cheap.
+            is_small = journal.bytes_between(start - 1, journal.last_index) < BATCH_BYTES
+            due = max(due, progress.sent_at + GATHER_S) if is_small else due
+        if due > now:
+            self._resume_at = min(self._resume_at, due)
+            return []
+        entries = journal.read(start, BATCH_BYTES) or []
+        if entries:
+            progress.sent_at = now
+            if is_paced:
+                progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
+        return entries
+
+    def _is_needed(self, node: Node) -> bool:
+        """Return whether commits wait for `node`: too few other voters answer and keep up."""
+        if node not in self._counted:
+            return False
+        horizon = clock.now() - self.timing.election_timeout_s_min
+        able = sum(
+            self._responded[other] > horizon and self._progress[other].acked >= self._commit
+            for other in self._counted & self._connected
+            if other != node
+        )
+        return not self._quorum(1 + able)
+
+    def _paced_at(self, pace: Pace, now: float) -> float:
+        """Fill the follower's bucket, and return the time from which it has credit."""
+        last_index, rate = self._wal.last_index, self.catchup_bytes_per_s
+        earned = rate * (now - pace.at) + self.journal.bytes_between(pace.last_index, last_index)
+        pace.credit_bytes = min(pace.credit_bytes + earned, WINDOW_BYTES)
+        pace.at, pace.last_index = now, last_index
+        return now if pace.credit_bytes >= 0 else now + (1 - pace.credit_bytes) / rate
 
     def _pack(self, start: int, entries: list[Entry]) -> list[Entry]:
         """Encode `entries` once for all followers that get the same ones."""
         if not entries:
             return entries
         key = (self._term, start, entries[-1].index)
-        if self._packed is None or self._packed[:3] != key:
-            self._packed = (*key, pack_entries(entries))
-        return self._packed[3]
+        if self._packed is not None and self._packed[:3] == key:
+            return self._packed[3]
+        packed = pack_entries(entries)
+        # What a lagging follower gets must not push out what the others are about to get.
+        if self._packed is None or self._packed[:3] < key:
+            self._packed = (*key, packed)
+        return packed
 
     def _tell_commit(self) -> None:
         commit = min(self._commit, self._wal.durable_index)
         notice = CommitNotice(self._term, commit, self.journal.term_at(commit))
         for node, progress in self._progress.items():
-            if progress.told_commit < commit and node in self._connected:
+            # A follower that was not sent that entry yet would only drop the notice.
+            if progress.told_commit < commit < self._next[node] and node in self._connected:
                 progress.told_commit = commit
                 self.gate.post(node.id, notice)
 

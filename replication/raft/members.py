@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 import xxhash
 
+from ...storage.folder.node_mark import Succession
 from ..config import Port
 from ..errors import BadEntry, MembershipConflict
 from ..levels import FIRST_LEVEL
@@ -23,6 +24,8 @@ from ..levels import FIRST_LEVEL
 LEARNER, VOTER = "learner", "voter"
 FORMER_MAX = 1000
 """Number of removed nodes that a config remembers, at most."""
+SUCCESSIONS_MAX = 16
+"""Number of replaced clusters that a config remembers, at most."""
 _NAMING_FIELDS = 6
 """Leading fields of a member that go into a cluster's id: every build has these."""
 
@@ -55,6 +58,8 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...]
     former: tuple[str, ...] = ()
     """Ids of removed nodes, oldest first. They may still have their TLS keys."""
+    successions: tuple[Succession, ...] = ()
+    """The forced recoveries that led to this cluster, oldest first. From feature level 6 on."""
 
     @classmethod
     def of(cls, members: Iterable[Member]) -> Config:
@@ -67,12 +72,12 @@ class Config(msgspec.Struct, frozen=True, array_like=True):
         """Return this config with `member` added, or replacing the one with its id."""
         others = (each for each in self.members if each.id != member.id)
         former = tuple(node for node in self.former if node != member.id)
-        return Config(Config.of([*others, member]).members, former)
+        return Config(Config.of([*others, member]).members, former, self.successions)
 
     def without(self, node: str) -> Config:
         """Return this config with `node` moved to the former members."""
         others = tuple(member for member in self.members if member.id != node)
-        return Config(others, (*self.former, node)[-FORMER_MAX:])
+        return Config(others, (*self.former, node)[-FORMER_MAX:], self.successions)
 
     def voters(self) -> dict[str, str | None]:
         """Return the voters' disk ids by node id."""
@@ -156,6 +161,12 @@ def bootstrapped_anew(
     return members
 
 
+def succeeding(config: Config, succession: Succession | None) -> Config:
+    """Return `config` with one more succession; with None, as that of a copy that fences nobody."""
+    successions = (*config.successions, succession)[-SUCCESSIONS_MAX:] if succession else ()
+    return msgspec.structs.replace(config, successions=successions)
+
+
 def drained(config: Config, node: str, *, is_drained: bool) -> Config:
     """Return `config` with `node` drained or not; MembershipConflict if all voters would be."""
     member = config.get(node)
@@ -199,6 +210,10 @@ class Members:
         """Raft index and member ids of each peer's newest config, by peer."""
         self.is_leaderless = False
         """True if this node has heard no leader for long."""
+        self.fenced_by: Succession | None = None
+        """The succession that has ended this cluster, see `fence.py`."""
+        self.overruled: tuple[str, ...] = ()
+        """Ids of the clusters that may not fence this node."""
 
     @property
     def is_known(self) -> bool:

@@ -19,6 +19,7 @@ from typing import TypeAlias, cast
 import msgspec
 import xxhash
 
+from ...storage.folder.node_mark import Succession
 from ...storage.numbers import Number
 from ...storage.wal.wal import Entry
 from ..cluster_status import Health
@@ -28,6 +29,7 @@ from ..levels import FIRST_LEVEL
 FRAME_BYTES_MAX = 64 << 20
 FRAME_HEAD = struct.Struct("<IQ")
 PROTOCOL = 3
+NO_SNAPSHOT = 0
 
 
 class BadFrame(Exception):
@@ -70,6 +72,8 @@ class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
     reason: str
     is_stranger: bool
     """True if the dialler is not a member, or not any more."""
+    succession: Succession | None = None
+    """The succession that has ended the dialler's cluster, if one has; older builds skip it."""
 
 
 class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -115,6 +119,25 @@ class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
     term: Number
 
 
+class Behind(msgspec.Struct, frozen=True, array_like=True):
+    """The committed entries that a follower lacks: all after the Raft index `has_index`."""
+
+    has_index: Number
+    ms: Number
+    """Age of the oldest of them; 0 if there is none."""
+    bytes: Number
+
+
+class Reach(msgspec.Struct, frozen=True, array_like=True):
+    """A node's report on its copy of the data, and a leader's on those of its followers."""
+
+    has_index: Number
+    """Raft index up to which the sender's log is committed and durable."""
+    fetched_bytes: Number | None
+    """Bytes of a snapshot that the sender has fetched so far; None if it fetches none."""
+    behind: dict[str, Behind]
+
+
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """A node's periodic report to peers of feature level 2 or more.
 
@@ -130,6 +153,7 @@ class Report(msgspec.Struct, frozen=True, array_like=True, tag=18):
     """`sent_us` of the receiver's newest report, and the microseconds since it arrived."""
     members: tuple[Number, tuple[str, ...]] | None = None
     """Raft index of the newest list of members in the sender's log, and their ids."""
+    reach: Reach | None = None
 
 
 class VoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -196,7 +220,10 @@ class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=10):
 
 
 class SnapshotRead(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """A request for bytes of the snapshot at Raft index `index`: of a segment or the checkpoint."""
+    """A request for bytes of the snapshot at Raft index `index`: of a segment or the checkpoint.
+
+    With the index `NO_SNAPSHOT` it asks for a segment's bytes as far as the receiver has them.
+    """
 
     request: Number
     index: Number

@@ -2,9 +2,32 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from pysyncobj.node import Node
+
+
+@dataclass(slots=True)
+class Pace:
+    """A token bucket for a follower that catches up by the log.
+
+    New entries fill it too: the limit is on how fast the gap closes, so it closes under any load.
+    """
+
+    credit_bytes: float = 0.0
+    at: float = float("-inf")
+    last_index: int = 0
+    """The log's last Raft index at the time `at`."""
+
+
+@dataclass(slots=True)
+class Round:
+    """A learner's race to the end that the log had when the round began (thesis, section 4.2.1)."""
+
+    end_index: int = 0
+    began_at: float = float("-inf")
+    previous_s: float = float("inf")
+    """Duration of the round before."""
 
 
 @dataclass(slots=True)
@@ -23,6 +46,10 @@ class Progress:
     """True if the follower's disk is below its reserve."""
     is_full: bool = False
     """True if the follower's disk is full: it gets heartbeats only."""
+    sent_at: float = float("-inf")
+    """Time at which entries were last sent to the follower."""
+    pace: Pace = field(default_factory=Pace)
+    round: Round = field(default_factory=Round)
 
 
 @dataclass(frozen=True, slots=True)

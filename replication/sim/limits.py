@@ -13,6 +13,7 @@ LIMITS = Limits(
     wal_cache_bytes=8 << 10,
     wal_retain_bytes=32 << 10,
     wal_retain_s=4.0,
+    log_catchup_bytes_per_s=256 << 10,
     checkpoint_bytes=24 << 10,
     checkpoint_s=2.0,
     checkpoint_after_trim_s=0.5,

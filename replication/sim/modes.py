@@ -62,6 +62,8 @@ class Mode:
     """True if in the end the same machines bootstrap another cluster."""
     is_restored: bool = False
     """True if in the end a copy is taken, all machines are lost, and the copy is restored."""
+    has_second_site: bool = False
+    """True if in the end two more nodes become learners far away, and take over."""
     timing: Timing = field(default_factory=Timing)
     varies: bool = True
     """True if each seed plays only some of the faults, at its own rate and load."""
@@ -146,6 +148,15 @@ MODES = {
             initial_members=3,
             fault_every_s=0.5,
             durability_share=0.0,
+        ),
+        Mode(
+            "sites",
+            {**NETWORK, **PROCESS, "power": 2, "transfer": 2},
+            nodes=5,
+            initial_members=3,
+            duration_s=10.0,
+            durability_share=0.0,
+            has_second_site=True,
         ),
         Mode(
             "mounts",

@@ -34,6 +34,7 @@ from .complaints import heard
 from .faults.faults import Faults
 from .modes import MODES, Mode
 from .patching import patched
+from .takeover import Takeover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
 
@@ -116,6 +117,8 @@ class Simulation:
             self._restore([each for each in clients if not isinstance(each, Remaker)])
         if world.mode.is_made_again and not world.checks.violations:
             self._make_again()
+        if world.mode.has_second_site and not world.checks.violations:
+            Takeover(world).run()
 
     def close(self) -> None:
         """Close the secondary indexes, which are on the real disk."""

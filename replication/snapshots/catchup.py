@@ -2,7 +2,8 @@
 
 A few pieces are asked for at a time, and no faster than the settings allow, so that the leader's
 other work and this connection's heartbeats come in between. Pieces fetched before an interruption
-are used again, whoever leads then: replicas are equal byte for byte.
+are used again, whoever leads then: replicas are equal byte for byte. For the same reason a near
+node can send the segments in place of a far leader (`neighbours.py`).
 """
 
 from __future__ import annotations
@@ -13,15 +14,15 @@ from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
 
-from ...storage.log.log import LogState
 from ..disk.held import Held
 from ..disk.stream_files import StreamFiles
 from ..peers.fetcher import PIECE_BYTES, Asked, DiskJob, Fetcher, GiveUp, Pause, Steps
-from ..raft.messages import Message, SnapshotData, SnapshotOffer, SnapshotRead
+from ..raft.messages import NO_SNAPSHOT, Message, SnapshotData, SnapshotOffer, SnapshotRead
 from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
-from ..state.sections import BadCheckpoint, log_states
-from .staging import BadSnapshot, Staging, plan
+from ..state.sections import BadCheckpoint, StreamRow, decode_section, log_states
+from .neighbours import Neighbours
+from .staging import BadSnapshot, Piece, Staging, plan
 
 logger = logging.getLogger(__name__)
 
@@ -30,6 +31,8 @@ UNSYNCED_BYTES_MAX = 1 << 20
 """The longest write of any version, which is what a process may have left unsynced."""
 PACE_SLACK_S = 0.02
 """Idle time that the pace makes up for, at most."""
+WAIT_S = 0.1
+"""Period at which a node that waits for a neighbour looks again."""
 
 
 class Ask(NamedTuple):
@@ -55,6 +58,7 @@ class Catchup:
         send: Callable[[str, Message], object],
         on_fetched: Callable[[], None],
         bytes_per_s: int,
+        neighbours: Neighbours | None = None,
     ) -> None:
         """`on_fetched` is called when a snapshot is complete: the folder has to be reopened."""
         self._staging = staging
@@ -66,6 +70,11 @@ class Catchup:
         self._leader = ""
         self.bytes_per_s = bytes_per_s
         self._next_ask_at = 0.0
+        self.fetched_bytes = 0
+        self._send = send
+        self._neighbours = neighbours
+        self._spares_leader = False
+        """True if the newest piece was not asked of the leader."""
 
     @property
     def index(self) -> int | None:
@@ -77,20 +86,29 @@ class Catchup:
         known = self._offer
         same = known is not None and (known.index, known.size) == (offer.index, offer.size)
         if self._fetcher.is_busy and leader == self._leader and same:
-            self._fetcher.ask_again()
+            self._go_on(offer)
             return
         logger.info("fetches a snapshot", extra={"leader": leader, "index": offer.index})
         self._leader, self._offer = leader, offer
         self._fetcher.begin(self._fetch(offer))
+
+    def _go_on(self, offer: SnapshotOffer) -> None:
+        """Deal with late answers, and keep the leader from releasing a snapshot that seems idle."""
+        if self._spares_leader:
+            self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))
+        if self._fetcher.awaited_peer == self._leader:
+            self._fetcher.ask_again()
+        else:
+            self._fetcher.stop_waiting(clock.now())
 
     def cancel(self) -> None:
         """Stop fetching: the leader's log can serve this node after all."""
         self._fetcher.give_up()
         self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
-    def arrived(self, leader: str, message: SnapshotData) -> None:
-        """Take a piece in. If there is none, the snapshot is gone: the next offer begins anew."""
-        if self._fetcher.answered(leader, message) and message.data is None:
+    def arrived(self, peer: str, message: SnapshotData) -> None:
+        """Take a piece in. If the leader has none, its snapshot is gone: wait for an offer."""
+        if self._fetcher.answered(peer, message) and message.data is None and peer == self._leader:
             self._fetcher.give_up()
 
     def _fetch(self, offer: SnapshotOffer) -> Steps:
@@ -100,15 +118,14 @@ class Catchup:
             yield partial(staging.settle, path, UNSYNCED_BYTES_MAX)
         checkpoint = _asks(None, 0, 0, offer.size)
         yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
-        wanted, held = yield from _unless_bad(self._compare)
-        pieces = plan(wanted, held)
+        pieces, held = yield from self._unless_bad(self._compare)
         starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
         yield from self._receive(
             (partial(staging.write_piece, piece), ask)
             for piece, start in zip(pieces, starts, strict=True)
             for ask in _asks(piece.stream_id, piece.base_offset, start, piece.end, piece.generation)
         )
-        yield from _unless_bad(partial(staging.commit, pieces, held))
+        yield from self._unless_bad(partial(staging.commit, pieces, held))
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
         self._on_fetched()
@@ -118,26 +135,68 @@ class Catchup:
         under_way: deque[tuple[Write, Ask, Asked]] = deque()
         for write, ask in wanted:
             if len(under_way) == PIECES_UNDER_WAY:
-                yield from _written(*under_way.popleft())
+                yield from self._written(*under_way.popleft())
+            while (source := self._source_of(ask)) is None:
+                yield Pause(clock.now() + WAIT_S)
             if self._next_ask_at > clock.now():
                 yield Pause(self._next_ask_at)
-            under_way.append((write, ask, self._ask_for(ask)))
+            under_way.append((write, ask, self._ask_for(ask, source)))
         while under_way:
-            yield from _written(*under_way.popleft())
+            yield from self._written(*under_way.popleft())
 
-    def _compare(self) -> tuple[dict[int, LogState], dict[int, Held]]:
-        """Return the snapshot's logs and this node's own, now durable. Raises BadSnapshot."""
+    def _source_of(self, ask: Ask) -> str | None:
+        """Return the node to ask; None while a neighbour fetches what this one needs too."""
+        assert self._offer is not None
+        source: str | None = self._leader
+        if self._neighbours is not None and ask.stream_id is not None:
+            source = self._neighbours.source(self._leader, self._offer.index)
+        self._spares_leader = source != self._leader
+        return source
+
+    def _written(self, write: Write, ask: Ask, asked: Asked) -> Steps:
+        answer = yield asked
+        if answer is not None and answer.data is not None and len(answer.data) == ask.length:
+            yield partial(write, ask.position, answer.data)
+            self.fetched_bytes += ask.length
+        elif asked.peer != self._leader and self._neighbours is not None:
+            self._neighbours.failed(asked.peer)
+            yield from self._written(write, ask, self._ask_for(ask, self._leader))
+        else:
+            raise GiveUp
+
+    def _compare(self) -> tuple[list[Piece], dict[int, Held]]:
+        """Return the pieces to fetch, and this node's own logs, now durable. Raises BadSnapshot."""
+        sections = self._staging.checkpoint_sections()
         try:
-            wanted = log_states(self._staging.checkpoint_sections())
+            wanted = log_states(sections)
         except BadCheckpoint as error:
             raise BadSnapshot(str(error)) from error
-        return wanted, self._stream_files.held(wanted)
+        rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
+        held = self._stream_files.held(wanted)
+        return plan(wanted, held, {row.id: row.chain for row in rows}), held
 
-    def _ask_for(self, ask: Ask) -> Asked:
+    def _unless_bad(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
+        """Run a disk job; on BadSnapshot give up, so that the next offer begins anew."""
+
+        def judged() -> Any:
+            try:
+                return job()
+            except BadSnapshot as error:
+                return error
+
+        result = yield judged
+        if isinstance(result, BadSnapshot):
+            logger.error("a snapshot was bad", extra={"reason": str(result)})
+            self._neighbours = None  # one of them may be the cause
+            raise GiveUp
+        return result
+
+    def _ask_for(self, ask: Ask, source: str) -> Asked:
         assert self._offer is not None
         due = max(self._next_ask_at, clock.now() - PACE_SLACK_S)
         self._next_ask_at = due + ask.length / self.bytes_per_s
-        return self._fetcher.ask(self._leader, SnapshotRead, self._offer.index, *ask)
+        index = self._offer.index if source == self._leader else NO_SNAPSHOT
+        return self._fetcher.ask(source, SnapshotRead, index, *ask)
 
 
 def _asks(
@@ -146,26 +205,3 @@ def _asks(
     for position in range(start, end, PIECE_BYTES):
         length = min(PIECE_BYTES, end - position)
         yield Ask(stream_id, base_offset, position, length, generation)
-
-
-def _written(write: Write, ask: Ask, asked: Asked) -> Steps:
-    answer = yield asked
-    if answer.data is None or len(answer.data) != ask.length:
-        raise GiveUp
-    yield partial(write, ask.position, answer.data)
-
-
-def _unless_bad(job: DiskJob) -> Generator[DiskJob, Any, Any]:
-    """Run a disk job; on BadSnapshot give up, so that the next offer begins anew."""
-
-    def judged() -> Any:
-        try:
-            return job()
-        except BadSnapshot as error:
-            return error
-
-    result = yield judged
-    if isinstance(result, BadSnapshot):
-        logger.error("a snapshot was bad", extra={"reason": str(result)})
-        raise GiveUp
-    return result

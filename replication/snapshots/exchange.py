@@ -9,6 +9,7 @@ from ..disk.work_context import WorkContext
 from ..raft.messages import SnapshotData, SnapshotRead
 from ..raft.progress import SnapshotMark
 from .catchup import Catchup
+from .neighbours import Neighbours
 from .source import SegmentSource, SnapshotSource
 from .staging import Staging
 
@@ -17,6 +18,7 @@ class SnapshotExchange:
     def __init__(
         self,
         context: WorkContext,
+        neighbours: Neighbours,
         *,
         on_fetched: Callable[[], None],
         on_damaged: Callable[[], None],
@@ -40,6 +42,7 @@ class SnapshotExchange:
             self._post,
             on_fetched,
             context.limits.catchup_bytes_per_s,
+            neighbours,
         )
 
     def pace(self, bytes_per_s: int) -> None:
@@ -55,6 +58,11 @@ class SnapshotExchange:
     def fetching_index(self) -> int | None:
         """Raft index of the snapshot being fetched; None if none is."""
         return self._catchup.index
+
+    @property
+    def fetched_bytes(self) -> int:
+        """Bytes of snapshots that this node has fetched since it opened its folder."""
+        return self._catchup.fetched_bytes
 
     def poll(self) -> None:
         """Pin a snapshot for the core to offer, and act on an offer that it has received."""

@@ -24,7 +24,7 @@ from ...storage.folder.data_folder import DataFolder
 from ...storage.segments.names import SegmentName, store_path
 from ...storage.segments.store import Store
 from ..disk.stream_files import StreamFiles
-from ..raft.messages import SnapshotRead
+from ..raft.messages import NO_SNAPSHOT, SnapshotRead
 from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 from ..state.sections import meta_of
@@ -155,22 +155,31 @@ class SnapshotSource:
 
     def serve(self, request: SnapshotRead, answer: Callable[[bytes | None], None]) -> None:
         """Answer with the bytes, or None if the snapshot is gone; damage gets no answer."""
+        if request.index == NO_SNAPSHOT and request.stream_id is not None:
+            job = partial(self._read_segment, request.stream_id, request)
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, False))
+            return
         pinned = self.pinned
         if pinned is None or request.index != pinned.index:
             answer(None)
             return
         self._read_at = clock.now()
         job = partial(self._read, pinned.file, request)
-        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer))
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, True))
 
     def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
-        length = min(request.length, PIECE_BYTES_MAX)
         if request.stream_id is None:
-            return file.read_at(request.position, length)
-        name = SegmentName(request.base_offset, request.generation)
-        return self._segments.read(request.stream_id, name, request.position, length)
+            return file.read_at(request.position, min(request.length, PIECE_BYTES_MAX))
+        return self._read_segment(request.stream_id, request)
 
-    def _served(self, answer: Callable[[bytes | None], None], done: Future[SegmentBytes]) -> None:
+    def _read_segment(self, stream_id: int, request: SnapshotRead) -> SegmentBytes:
+        name = SegmentName(request.base_offset, request.generation)
+        length = min(request.length, PIECE_BYTES_MAX)
+        return self._segments.read(stream_id, name, request.position, length)
+
+    def _served(
+        self, answer: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
+    ) -> None:
         data = done.result()
         if isinstance(data, Outdated):
             self._on_damaged()
@@ -178,6 +187,6 @@ class SnapshotSource:
         if isinstance(data, Rotten):
             self._on_rotten(data.stream_id, data.damage)
             return
-        if data is None:
+        if data is None and is_pinned:
             self.release()
         answer(data)

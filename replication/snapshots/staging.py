@@ -29,7 +29,7 @@ from ...storage.folder import checkpoint
 from ...storage.folder.data_folder import DataFolder
 from ...storage.log.log import LogState
 from ...storage.log.state import Compacted
-from ...storage.segments.names import SegmentName, parse_stem, stem, store_path
+from ...storage.segments.names import STORE_SUFFIX, SegmentName, parse_stem, stem, store_path
 from ...storage.segments.store import Store
 from ..disk.held import Held, segment_sizes
 
@@ -50,6 +50,8 @@ class Piece:
     generation: int = 0
     seam: Compacted | None = None
     """Digests at the end of a segment that compaction made; None for any other."""
+    digest: bytes | None = None
+    """Digest of the stream's newest batch, if the piece ends with that."""
 
     @property
     def name(self) -> str:
@@ -203,30 +205,40 @@ class Staging:
             store.close()
         assert chain is not None, "a piece is not empty"
         if piece.seam is None:
+            if piece.digest not in (None, chain):
+                raise BadSnapshot(f"{path}: its last batch is not the stream's")
             return chain, due
         if chain != piece.seam.digest:
             raise BadSnapshot(f"{path}: not what compaction made")
         return piece.seam.bridge, due
 
 
-def plan(wanted: Mapping[int, LogState], held: Mapping[int, Held]) -> list[Piece]:
+def plan(
+    wanted: Mapping[int, LogState],
+    held: Mapping[int, Held],
+    digests: Mapping[int, bytes] | None = None,
+) -> list[Piece]:
     """Return the pieces to fetch so that the streams' segments are as `wanted` lists them.
 
-    Nothing is kept of a segment that only one of the two nodes has compacted.
+    Nothing is kept of a segment that only one of the two nodes has compacted. `digests` are those
+    of the streams' newest batches: pieces of another history are sound, but do not lead to them.
     """
     pieces = []
     for stream_id, state in sorted(wanted.items()):
         here = segment_sizes(held[stream_id].state) if stream_id in held else {}
         newest = max(here, default=None)
         seams = {each.base_offset: each for each in state.compacted}
-        for name, size in segment_sizes(state).items():
+        sizes = segment_sizes(state)
+        last = max((name for name, size in sizes.items() if size), default=None)
+        for name, size in sizes.items():
             start = here.get(name, 0)
             if start > size or (start < size and name != newest):
                 start = 0
             if start < size:
                 base_offset, generation = name
                 seam = seams.get(base_offset)
-                pieces.append(Piece(stream_id, base_offset, start, size, generation, seam))
+                digest = digests.get(stream_id) if digests and name == last else None
+                pieces.append(Piece(stream_id, base_offset, start, size, generation, seam, digest))
     return pieces
 
 
@@ -244,6 +256,23 @@ def _joint(piece: Piece, held: Held | None) -> tuple[bytes | None, int]:
 def is_fetching(files: FileSystem, folder: DataFolder) -> bool:
     """Return whether a fetch was interrupted, whose pieces are of use when it goes on."""
     return files.exists(checkpoint.path_in(folder.path) + FETCHING)
+
+
+def keep_as_piece(files: FileSystem, folder: DataFolder, stream_id: int, path: str) -> None:
+    """Move the beginning of an uncompacted segment into an empty folder, as if it had been fetched.
+
+    The next snapshot verifies it like any piece, and fetches only the rest.
+    """
+    if not is_fetching(files, folder):
+        files.open(checkpoint.path_in(folder.path) + FETCHING, create=True).close()
+        files.sync_folder(folder.path)
+    name = parse_stem(path.rpartition("/")[2].removesuffix(STORE_SUFFIX))
+    assert name is not None
+    target = folder.stream_folder(stream_id)
+    files.make_folder(target)
+    files.sync_folder(folder.streams_folder)
+    files.rename(path, f"{target}/{Piece(stream_id, name.base_offset, 0, 0).name}")
+    files.sync_folder(target)
 
 
 def finish_install(files: FileSystem, folder: DataFolder) -> None:

@@ -26,7 +26,15 @@ import msgspec
 
 from ..errors import Damaged, WrongFormat
 from ..filesystem import OS_FILES, TEMPORARY_SUFFIX, FileSystem, Lock, replacing
-from .node_mark import FORMAT, MARK_BYTES_MAX, NodeMark, decode_mark, encode_mark
+from .node_mark import (
+    FORMAT,
+    MARK_BYTES_MAX,
+    OVERRULED_MAX,
+    NodeMark,
+    Succession,
+    decode_mark,
+    encode_mark,
+)
 
 _logger = logging.getLogger(__name__)
 
@@ -97,6 +105,25 @@ class DataFolder:
         """True from when damaged data is set aside until `end_repair`."""
         return self._mark.is_repairing
 
+    @property
+    def fence(self) -> Succession | None:
+        """The succession that has ended a cluster which this folder belongs or belonged to."""
+        return self._mark.fence or None
+
+    @property
+    def overruled(self) -> tuple[str, ...]:
+        """Ids of the clusters that may not fence this node."""
+        return self._mark.overruled or ()
+
+    def keep_fence(self, fence: Succession) -> None:
+        """Note durably that this node's cluster was replaced. Blocks; raises OSError."""
+        self._change(fence=fence)
+
+    def overrule(self, cluster_id: str) -> None:
+        """Lift the fence, and accept none from `cluster_id` again. Blocks; raises OSError."""
+        overruled = tuple(dict.fromkeys((*self.overruled, cluster_id)))
+        self._change(fence=msgspec.UNSET, overruled=overruled[-OVERRULED_MAX:])
+
     def stream_folder(self, number: int) -> str:
         """Return the path of the folder of stream `number`; this creates nothing."""
         return f"{self.streams_folder}/{number:010d}"
@@ -132,7 +159,7 @@ class DataFolder:
         else:
             self._files.remove(path)
 
-    def _change(self, **fields: str | bool) -> None:
+    def _change(self, **fields: object) -> None:
         self._mark = msgspec.structs.replace(self._mark, **fields)
         _write_mark(self._files, self.path, self._mark)
 
@@ -146,12 +173,14 @@ class DataFolder:
         self.close()
 
 
-def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
+def set_aside(
+    path: str, node_id: str, files: FileSystem = OS_FILES, *, cluster_id: str | None = None
+) -> None:
     """Move the folder's damaged data out of the way, so that the node starts empty.
 
     The first step gives the folder a new disk id, so that no peer takes the node for the one that
-    had the data. `*.damaged` stays until the node has fetched everything. Blocks; raises
-    FolderLocked, WrongFormat, OSError.
+    had the data. `*.damaged` stays until the node has fetched everything. With `cluster_id` the
+    folder passes to that cluster. Blocks; raises FolderLocked, WrongFormat, OSError.
     """
     path = posixpath.normpath(path)
     lock = files.lock(f"{path}/{LOCK_NAME}")
@@ -159,7 +188,7 @@ def set_aside(path: str, node_id: str, files: FileSystem = OS_FILES) -> None:
         mark = NodeMark(
             id=node_id,
             disk_id=_new_disk_id(),
-            cluster_id=_cluster_id(files, path, node_id),
+            cluster_id=cluster_id or _cluster_id(files, path, node_id),
             is_moving=True,
             is_repairing=True,
             # A repair was under way: keep the first data set aside, not the partial copy.

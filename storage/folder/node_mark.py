@@ -9,11 +9,35 @@ another voter.
 
 from __future__ import annotations
 
+from typing import Annotated, TypeAlias
+
 import msgspec
 from crc32c import crc32c
 
+from ..numbers import Number
+
 FORMAT = 1
 MARK_BYTES_MAX = 4096
+OVERRULED_MAX = 16
+
+_Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=64)]
+
+
+class Succession(msgspec.Struct, frozen=True):
+    """The replacement of a cluster by a new one that was made of one node's data."""
+
+    old_cluster_id: _Name
+    new_cluster_id: _Name
+    node: _Name
+    disk_id: _Name
+    """Id of that node's data folder."""
+    last_index: Number
+    """Raft index of the last entry that both clusters have."""
+    last_term: Number
+
+    def shares(self, index: int, term: int) -> bool:
+        """Return whether the new cluster has the old one's entry with this Raft index and term."""
+        return index <= self.last_index and term <= self.last_term
 
 
 class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,6 +53,10 @@ class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     is_incomplete: bool = False
     """True if the data being set aside was itself fetched only in part: it is removed instead."""
     format: int = FORMAT
+    fence: Succession | msgspec.UnsetType = msgspec.UNSET
+    """The succession that has ended this node's cluster, once the node has heard of it."""
+    overruled: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    """Ids of the clusters that may not fence this node, by an operator's decision."""
 
 
 def encode_mark(mark: NodeMark) -> bytes:

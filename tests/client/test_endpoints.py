@@ -199,3 +199,32 @@ def test_what_names_no_node_is_told() -> None:
         Endpoints(None)  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="at least one"):
         Endpoints([])
+
+
+def test_reads_go_to_a_near_node_and_writes_to_the_leader() -> None:
+    far, near = "http://far:1", "http://near:1"
+    endpoints = Endpoints([far, near])
+    endpoints.learn([("n1", far), ("n4", near)], "n1")
+    endpoints.answered(far, "n1")
+    assert set(endpoints.due(0.0)) == {far, near}
+    endpoints.measured(near, 0.002)
+    for _ in range(2):
+        endpoints.measured(far, 0.2)
+        assert endpoints.candidates(leader_first=False) == [far, near], "it may have been busy"
+        assert endpoints.due(1.0) == [far]
+    endpoints.measured(far, 0.2)
+    assert endpoints.due(1.0) == []
+    assert endpoints.candidates(leader_first=False) == [near, far]
+    assert endpoints.candidates(leader_first=True) == [far, near]
+    assert (endpoints.has_nearer(far), endpoints.has_nearer(near)) == (True, False)
+    endpoints.declined(near, 2.0)
+    assert endpoints.candidates(leader_first=False) == [far, near], "it is too far behind"
+
+
+def test_one_quick_answer_shows_that_a_node_is_near() -> None:
+    busy, other = "http://busy:1", "http://other:1"
+    endpoints = Endpoints([busy, other])
+    endpoints.measured(other, 0.002)
+    for taken_s in (0.3, 0.003, 0.3):
+        endpoints.measured(busy, taken_s)
+    assert endpoints.candidates(leader_first=False) == [busy, other]

@@ -127,11 +127,12 @@ async def test_who_waits_for_nothing_asks_nobody(
     async with AsyncClient([first.url, second.url]) as log:
         await log.cluster()
         await first.wait_for_looks(2)  # the second time for the members
+        await second.wait_for_looks(1)  # for its distance
         began, looks, longest_s = time.monotonic(), first.looks, 0.0
         while (sent := time.monotonic()) - began < 0.5:
             await log.produce("s", b"quick")
             longest_s = max(longest_s, time.monotonic() - sent)
-    assert (first.looks, second.looks) == (looks, 0) or longest_s >= WAITED_S
+    assert (first.looks, second.looks) == (looks, 1) or longest_s >= WAITED_S
 
 
 async def test_a_read_leaves_a_node_that_is_frozen(

@@ -200,3 +200,17 @@ async def test_nodes_behind_a_proxy_for_tls_are_not_asked_in_the_clear(monkeypat
     assert asked == ["https://log"]
     await doctor_command.ask_all(["http://n1"])
     assert asked[1:] == ["http://n1", "http://n2", "http://n3"]
+
+
+def test_a_learner_may_be_far_away_but_not_far_behind() -> None:
+    near = NodeInfo("n1", None, None, "voter", "leader", 9, True, 0)
+    far = NodeInfo("n4", None, None, "learner", "follower", 9, True, 0, round_trip_ms=200.0)
+
+    def codes(*nodes: NodeInfo, asked: str = "n1") -> list[str]:
+        info = ClusterInfo("c", asked, "n1", 1, 9, 9, 6, list(nodes))
+        return [finding.code for finding in diagnose(Survey({"url": info}, {}))]
+
+    assert codes(near, far) == []
+    assert codes(replace(near, round_trip_ms=200.0), far, asked="n4") == []
+    assert codes(near, replace(far, role="voter")) == ["slow_network"]
+    assert codes(near, replace(far, behind_ms=90_000, behind_bytes=1 << 20)) == ["behind"]

@@ -111,3 +111,27 @@ def test_a_disk_that_fills_for_hours(tmp_path: Path) -> None:
     name = 'cute_disk_full_in_seconds{instance="n1", job="cute"}'
     check_raised(tmp_path, set(), well, well | {name: 80 * 3600.0})
     check_raised(tmp_path, {"CuteDiskFullSoon"}, well, well | {name: 45 * 3600.0})
+
+
+async def test_learners_count_for_no_majority_and_one_that_is_behind_is_named(
+    cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
+) -> None:
+    leader = cluster[0]
+    async with joining(leader.config, "n4", tmp_path) as learner:
+        await leader.replica.members.add("n4", learner.config.raft, "learner", timeout_s=60)
+        await leader.create("orders")
+        await leader.until(lambda: learner.replica.status.ready and hears(leader, learner))
+        well = await scrape_all(urls_of([*cluster, learner]))
+    await leader.append("orders", "only here")
+    await leader.until(lambda: not any(hears(node, learner) for node in cluster))
+    gone = await scrape_all(urls_of([*cluster, learner], down=learner))
+    (behind,) = (name for name in gone if "behind" in name and 'peer="n4"' in name)
+    alerts = {"CuteNodeDown", "CuteFollowerBehind"}
+    check_history(tmp_path, alerts, Phase(30, well), Phase(30, gone, {behind: 60.0}))
+
+
+def test_a_fenced_node(tmp_path: Path) -> None:
+    """Real nodes say so in tests/cluster/test_second_site.py."""
+    well = {'cute_ready{instance="n4", job="cute"}': 1.0}
+    name = 'cute_fenced{instance="n1", job="cute"}'
+    check_raised(tmp_path, {"CuteFenced"}, well | {name: 0.0}, well | {name: 1.0})

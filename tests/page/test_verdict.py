@@ -110,3 +110,14 @@ async def test_what_nodes_repeat_is_one_event(say) -> None:
         ("a node is not heard", ["n1", "n2"]),
     ]
     assert (shown[-1]["at"], shown[-1]["facts"]["for_s"]) == (0, 120)
+
+
+async def test_a_verdict_names_a_fence_and_another_cluster(say) -> None:
+    assert await say(3, leader=None, cluster_id="old", fenced_by="new") == [
+        "n1 is fenced: another cluster has replaced this one.",
+        "It belongs to old, and serves nothing. Clients belong to new now.",
+    ]
+    assert await say(3, other_clusters={"n4": "old"}) == [
+        "The cluster works, and wants attention.",
+        "n4 runs as a node of another cluster.",
+    ]

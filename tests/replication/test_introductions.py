@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cute_logger.replication.peers.peers import why_refused
+from cute_logger.replication.peers.admission import why_refused
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello
 

@@ -48,7 +48,8 @@ class World:
             full_in_ms=lambda: None,
         )
         repairs: Any = SimpleNamespace(count=0)
-        return Reports(core, clocks, capacity, Measures(started_at=40.0), repairs, {})
+        lag: Any = SimpleNamespace(told=lambda: None)
+        return Reports(core, clocks, capacity, Measures(started_at=40.0), repairs, lag, {})
 
     def introduce(self, *, level: int = 2) -> None:
         hello: Any = SimpleNamespace(level=level)

@@ -42,6 +42,7 @@ SAMPLE = (
     "the members are not in the snapshot",
     "a restored cluster gives out numbers again",
     "the feature level is not in the checkpoint",
+    "a fence is not written down",
 )
 """A bug of each module, and of each kind of violation that is reported within two seconds."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)

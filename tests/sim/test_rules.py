@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from cute_logger.replication.config import Timing
-from cute_logger.replication.peers.peers import why_refused
+from cute_logger.replication.peers.admission import why_refused
 from cute_logger.replication.raft import gate as gate_module
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore

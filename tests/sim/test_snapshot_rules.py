@@ -7,6 +7,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -90,6 +91,13 @@ def a_log_that_does_not_follow_is_noticed() -> bool:
     except BadSnapshot:
         return True
     return False
+
+
+def test_sound_pieces_that_end_in_another_batch_are_noticed() -> None:
+    """A folder that rejoins may bring them along."""
+    _, staging, (*pieces, last), held = fetched(0)
+    with pytest.raises(BadSnapshot, match="its last batch"):
+        staging.commit([*pieces, replace(last, digest=bytes(15) + b"\1")], held)
 
 
 def a_piece_of_an_earlier_fetch_is_not_installed() -> bool:

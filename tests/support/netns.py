@@ -11,15 +11,19 @@ from __future__ import annotations
 
 import ctypes
 import itertools
+import json
 import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Final
 
 CLONE_NEWNET: Final = 0x40000000
+FRAME_BYTES: Final = "65000"
 _PREFIX: Final = "cute"
 _OWNED: Final = re.compile(rf"{_PREFIX}-(\d+)-")
 _numbers = itertools.count()
@@ -50,6 +54,7 @@ class Network:
         self._hub = f"{token}-hub"
         self._spaces = {name: f"{token}-{name}" for name in self.hosts}
         self._losses: dict[tuple[str, str], float] = {}
+        self._line: subprocess.Popen[bytes] | None = None
         try:
             self._build()
         except BaseException:
@@ -77,6 +82,27 @@ class Network:
             finally:
                 _enter(home.fileno())
 
+    def move_away(self, name: str, round_trip_s: float) -> None:
+        """Put one node at the far end of a long line, for other nodes and clients alike."""
+        self._in_hub("link", "add", "far", "type", "bridge")
+        for tap, bridge in (("near-end", "bridge"), ("far-end", "far")):
+            self._in_hub("tuntap", "add", tap, "mode", "tap")
+            self._in_hub("link", "set", tap, "mtu", FRAME_BYTES, "master", bridge, "up")
+        for number, (each, space) in enumerate(self._spaces.items(), 1):
+            bridge = "far" if each == name else "bridge"
+            self._in_hub("link", "set", f"port{number}", "mtu", FRAME_BYTES, "master", bridge)
+            _run("ip", "-n", space, "link", "set", "eth0", "mtu", FRAME_BYTES)
+        self._in_hub("link", "set", "far", "up")
+        program = (sys.executable, "-P", str(Path(__file__).with_name("long_line.py")))
+        ends = ("near-end", "far-end", str(round_trip_s / 2))
+        self._line = subprocess.Popen([*self.prefix(), *program, *ends])
+
+    def bytes_from_afar(self) -> int:
+        """Return the bytes that have come over the long line so far."""
+        asked = ("ip", "-n", self._hub, "-json", "-stats", "link", "show", "near-end")
+        (link,) = json.loads(subprocess.run(asked, check=True, capture_output=True).stdout)
+        return int(link["stats64"]["rx"]["bytes"])
+
     def cut(self, *ways: tuple[str, str]) -> None:
         """Drop whatever goes the ways (sender, receiver)."""
         self.lose(1.0, *ways)
@@ -100,6 +126,9 @@ class Network:
 
     def close(self) -> None:
         """Remove the namespaces; the veth pairs and the bridge go with them."""
+        if self._line is not None:
+            self._line.kill()
+            self._line.wait()
         for space in [*self._spaces.values(), self._hub]:
             if os.path.exists(f"/run/netns/{space}"):
                 subprocess.run(["ip", "netns", "del", space], check=False, capture_output=True)

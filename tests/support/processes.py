@@ -57,6 +57,8 @@ class ProcessCluster:
         self.folder = folder
         self.initial_members = names
         """Whom the settings name; the others join."""
+        self.joining: set[str] = set()
+        """Those of them that join all the same."""
         self._settings = settings
         self._certificates = certificates
         here = Site("127.0.0.1", folder, ())
@@ -96,7 +98,7 @@ class ProcessCluster:
                         *("--http", f"{host}:{self.http[name]}"),
                         *("--raft", f"{host}:{self.raft[name]}"),
                         *("--cluster", members, *self._settings, *self._tls_of(name)),
-                        *(() if name in self.initial_members else ("--join",)),
+                        *(() if name in {*self.initial_members} - self.joining else ("--join",)),
                     ],
                     stdin=subprocess.DEVNULL,
                     stdout=log,

@@ -49,6 +49,8 @@ LOADS = {
     "counts": Load("loads.counts", "--appends 20 --only frames"),
     "floods": Load("loads.floods", "--seconds 1 --only 'silence,no certificate'"),
     "neighbour": Load("loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
+    "far-learner": Load("loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
+    "second-site": Load("drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
     "kafka-clients": Load("kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-speed": Load("kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
     "event-stores": Load("peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),

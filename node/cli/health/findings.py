@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Final, TypeAlias
 
 from ....client.answers.cluster import ClusterInfo, NodeInfo
@@ -14,6 +15,7 @@ from .quorum import majority_of, spare_count, voters_of
 CLOCK_OFF_MS: Final = 1_000
 FSYNC_SLOW_MS: Final = 100
 ROUND_TRIP_SLOW_MS: Final = 50
+BEHIND_MS: Final = 60_000
 DISK_SOON_MS: Final = 72 * 3_600_000
 CERTIFICATE_SOON_MS: Final = 30 * 86_400_000
 FILES_MIN: Final = 4_096
@@ -47,9 +49,12 @@ class Survey:
     """Expiry of certificates, seconds since the epoch, by address."""
 
     def best(self) -> ClusterInfo:
-        """Return the leader's view, or else the most advanced one."""
+        """Return the leader's view, or else the most advanced one; of a replaced cluster last."""
+        views = self.views.values()
+        replaced = {cluster_id for view in views for cluster_id in view.replaces}
+        current = [view for view in views if view.cluster_id not in replaced and not view.fenced_by]
         return max(
-            self.views.values(),
+            current or views,
             key=lambda info: (info.leader == info.node, info.leader is not None, info.commit_index),
         )
 
@@ -60,9 +65,15 @@ def diagnose(survey: Survey) -> list[Finding]:
         tried = "; ".join(f"{url}: {reason}" for url, reason in survey.failures.items())
         return [Finding("unreachable", f"no node answers: {tried}", _page(tried), is_down=True)]
     info = survey.best()
+    clusters = [*_clusters(survey, info)]
+    if info.fenced_by is not None:
+        return clusters
+    own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
+    survey = replace(survey, views=own)
     if info.leader is None:
-        return [*_no_leader(survey, info), *_unusable_files(survey), *_of_nodes(info)]
+        return [*clusters, *_no_leader(survey, info), *_unusable_files(survey), *_of_nodes(info)]
     return [
+        *clusters,
         *_disks(info),
         *_silent(survey, info),
         *_links(survey, info),
@@ -72,6 +83,37 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_limits(info),
         *_of_nodes(info),
     ]
+
+
+def _is_foreign(view: ClusterInfo, info: ClusterInfo) -> bool:
+    return None not in (view.cluster_id, info.cluster_id) and view.cluster_id != info.cluster_id
+
+
+def _clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+    """Yield findings about nodes of other clusters than that of `info`, and about fenced ones."""
+    others: dict[str | None, dict[str, ClusterInfo]] = {}
+    for view in survey.views.values():
+        if view.fenced_by is None and _is_foreign(view, info):
+            others.setdefault(view.cluster_id, {})[view.node] = view
+    for cluster_id, views in others.items():
+        nodes = ", ".join(sorted(views))
+        reason = (
+            f"two clusters answer: {info.node} is of {info.cluster_id}, {nodes} of {cluster_id}"
+        )
+        if cluster_id in info.replaces:
+            reason += ", which it has replaced"
+        if info.leader is not None and any(view.leader for view in views.values()):
+            reason += "; both take appends, at the same offsets"
+        yield Finding("two_clusters", reason, "two-clusters")
+    fenced = {view.node: (url, view) for url, view in survey.views.items() if view.fenced_by}
+    for node, (url, view) in sorted(fenced.items()):
+        reason = f"{node} is fenced: cluster {view.fenced_by} has replaced {view.cluster_id}"
+        yield Finding("fenced", reason, "two-clusters", node, url, info.fenced_by is not None)
+    told = fenced.keys() | {node for views in others.values() for node in views}
+    for node, cluster_id in info.other_clusters.items():
+        if node not in told and info.fenced_by is None:
+            reason = f"{node} runs as a node of another cluster, {cluster_id}"
+            yield Finding("other_cluster", reason, "two-clusters", node)
 
 
 def _limits(info: ClusterInfo) -> Iterator[Finding]:
@@ -185,7 +227,9 @@ def _backups(info: ClusterInfo) -> Iterator[Finding]:
 
 def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
     """Yield what nodes say of themselves, one kind after the other."""
-    checks = (_damage, _disk_soon, _clock, _slow_disk, _slow_network, _few_files)
+    slow_network = partial(_slow_network, info)
+    checks: tuple[Callable[[NodeInfo], _Found], ...]
+    checks = (_damage, _disk_soon, _clock, _behind, _slow_disk, slow_network, _few_files)
     for check in checks:
         for node in info.nodes:
             found = check(node)
@@ -226,6 +270,13 @@ def _clock(node: NodeInfo) -> _Found:
     return "clock_off", f"the clock of {node.id} is {off} {side} the majority's", "clock-off"
 
 
+def _behind(node: NodeInfo) -> _Found:
+    if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
+        return None
+    lacks = f"{about_duration(node.behind_ms)} of appends, {about_size(node.behind_bytes or 0)}"
+    return "behind", f"{node.id} lacks the last {lacks}", "slow" if node.connected else "peer-down"
+
+
 def _slow_disk(node: NodeInfo) -> _Found:
     if node.fsync_p99_ms is None or node.fsync_p99_ms <= FSYNC_SLOW_MS:
         return None
@@ -233,9 +284,11 @@ def _slow_disk(node: NodeInfo) -> _Found:
     return "slow_disk", reason, "slow"
 
 
-def _slow_network(node: NodeInfo) -> _Found:
+def _slow_network(info: ClusterInfo, node: NodeInfo) -> _Found:
     if node.round_trip_ms is None or node.round_trip_ms <= ROUND_TRIP_SLOW_MS:
         return None
+    if not {info.node, node.id} <= {voter.id for voter in voters_of(info)}:
+        return None  # no append waits for a learner, which may be far away on purpose
     return "slow_network", f"{node.id} answers after {node.round_trip_ms:.0f} ms", "slow"
 
 

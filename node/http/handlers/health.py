@@ -27,6 +27,8 @@ class Ready(msgspec.Struct, omit_defaults=True):
     """Always `ready`; a node that is not ready answers with a problem."""
     damaged: list[DamagedPlace] = []
     """The first ten places with damaged records that are being repaired."""
+    lag_ms: int | None = None
+    """Time since a leader was last heard; only on a learner that has none."""
 
 
 async def livez(request: Request) -> web.Response:
@@ -41,11 +43,15 @@ async def readyz(request: Request) -> web.Response:
     """Check that the node has a leader and has caught up.
 
     If not, `reason` says why, and `waits_for` names the nodes that are needed and missing. A node
-    that repairs damaged records serves all others, and lists the damage as `damaged`. On a node
-    that needs tokens, only admins get more than yes or no.
+    that repairs damaged records serves all others, and lists the damage as `damaged`. A learner
+    that has lost its leader stays ready for local reads, and says `lag_ms`. On a node that needs
+    tokens, only admins get more than yes or no.
     """
     context = request.context
     reason = why_not_ready(context)
+    lag_ms = None
+    if reason == "no_leader" and context.live_replica().status.is_standing_copy:
+        reason, lag_ms = None, context.live_replica().status.lag_ms
     if not request.caller.may("admin"):
         if reason is not None:
             raise Problem("not_ready", "this node is not ready")
@@ -56,7 +62,8 @@ async def readyz(request: Request) -> web.Response:
         if waits_for:
             detail += "; it waits for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
         raise Problem("not_ready", detail, reason=reason, waits_for=waits_for)
-    return answer(request, Ready("ready", context.live_replica().status.damaged(DAMAGED_MAX)))
+    damaged = context.live_replica().status.damaged(DAMAGED_MAX)
+    return answer(request, Ready("ready", damaged, lag_ms))
 
 
 def why_not_ready(context: Context) -> str | None:
@@ -65,6 +72,8 @@ def why_not_ready(context: Context) -> str | None:
         return "stopping"
     if replica is None:
         return "recovering"
+    if replica.status.fenced_by is not None:
+        return "fenced"
     if replica.status.is_repairing and not replica.status.ready:
         return "repairing"
     if not replica.status.is_member:

@@ -57,3 +57,23 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
     yield connected
     yield match
     yield clocks
+
+
+def followers(status: ClusterStatus) -> Iterator[Metric]:
+    seconds = GaugeMetricFamily(
+        "cute_follower_behind_seconds",
+        "Age of the oldest committed entry that the peer lacks, known to the leader only: appends"
+        " of that long would be lost if only the peer were left. Look closer above a minute.",
+        labels=("peer",),
+    )
+    size = GaugeMetricFamily(
+        "cute_follower_behind_bytes",
+        "Size of the committed entries that the peer lacks, known to the leader only.",
+        labels=("peer",),
+    )
+    for node in status.nodes:
+        if node.behind_ms is not None and node.behind_bytes is not None:
+            seconds.add_metric((node.id,), node.behind_ms / 1000)
+            size.add_metric((node.id,), node.behind_bytes)
+    yield seconds
+    yield size

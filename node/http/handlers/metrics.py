@@ -33,7 +33,7 @@ from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
 from ..request import Request
 from .health import why_not_ready
-from .member_metrics import peers, voters
+from .member_metrics import followers, peers, voters
 from .state_metrics import indexes, limits
 
 
@@ -65,8 +65,8 @@ class NodeCollector(Collector):
         ready = why_not_ready(context) is None
         yield _gauge(
             "cute_ready",
-            "The node has a leader and has caught up, as /readyz says. Look closer when it is 0 for"
-            " longer than a restart takes.",
+            "The node has a leader and has caught up, as /readyz says of a voter. Look closer when"
+            " it is 0 for longer than a restart takes.",
             ready,
         )
         yield _certificates(context)
@@ -79,6 +79,7 @@ class NodeCollector(Collector):
             yield from _raft(context.replica, status)
             yield from voters(status)
             yield from peers(status)
+            yield from followers(status)
             yield from _log(vitals)
             yield from indexes(context.replica, self._caller)
             yield from _cache(vitals)
@@ -165,6 +166,11 @@ def _raft(replica: Replica, status: ClusterStatus) -> Iterator[Metric]:
         "Damaged data was set aside and is being fetched.",
         replica.status.is_repairing,
     )
+    yield _gauge(
+        "cute_fenced",
+        "Another cluster has replaced this node's, so it serves nothing. Look closer when it is 1.",
+        status.fenced_by is not None,
+    )
     yield _gauge("cute_is_leader", "This node leads.", replica.status.is_leader)
     yield _gauge(
         "cute_feature_level",
@@ -187,8 +193,8 @@ def _raft(replica: Replica, status: ClusterStatus) -> Iterator[Metric]:
     )
     yield _gauge(
         "cute_lag_seconds",
-        "Time since the leader was heard from. Above the election timeout: cut off from the"
-        " leader.",
+        "Time since a leader was heard from, or since the start if none was. Above the election"
+        " timeout: cut off from the leader.",
         replica.status.lag_ms / 1000,
     )
 

@@ -38,12 +38,14 @@ export function Picture({ cluster, members, isOld }) {
   </section>`;
 }
 
-/** Entries that a node has not got yet: only the leader knows. */
+/** What a node has not got yet: only the leader knows. */
 function lagOf(node, cluster, members) {
   const view = members.get(cluster.leader)?.cluster;
   if (!view || view.leader !== cluster.leader || node.id === cluster.leader) return null;
-  const match = view.nodes.find((each) => each.id === node.id)?.match_index;
-  return match == null ? null : Math.max(0, view.commit_index - match);
+  const seen = view.nodes.find((each) => each.id === node.id);
+  if (seen?.match_index == null) return null;
+  const entries = Math.max(0, view.commit_index - seen.match_index);
+  return { entries, ms: seen.behind_ms, bytes: seen.behind_bytes };
 }
 
 function Node({ node, isLeader, term, onOpen }) {
@@ -84,9 +86,11 @@ function roleOf(node, isLeader) {
     ${node.drained && ", drained"}`;
 }
 
-function lagText(node) {
-  if (!node.isHeard || node.lag == null) return NOTHING;
-  return node.lag === 0 ? "none" : plural(node.lag, "entry", "entries");
+function lagText({ lag, isHeard }) {
+  if (lag?.bytes) return `${lag.ms < 1_000 ? `${lag.ms} ms` : about(lag.ms)}, ${size(lag.bytes)}`;
+  if (!isHeard || lag == null) return NOTHING;
+  // A leader of an older version counts entries only.
+  return lag.bytes === 0 || lag.entries === 0 ? "none" : plural(lag.entries, "entry", "entries");
 }
 
 function signed(offset) {

@@ -169,7 +169,7 @@ class Context:
 
         Raises Problem `session_lost`, or `not_ready` while this node does not know its own cluster.
         """
-        own = self.live_replica().status.cluster_id if cluster_id is not None else None
+        own = self.live_replica().status.clients_cluster_id if cluster_id is not None else None
         if own == cluster_id:
             return
         if own is None:

@@ -15,8 +15,10 @@ from functools import partial
 from random import Random
 from typing import Protocol
 
+from ...peers.admission import why_refused
 from ...peers.links import SILENT_LINK_MS, Inbox
-from ...peers.peers import DIAL_TIMEOUT_S, REDIAL_S, REFUSED_REDIAL_S, why_refused
+from ...peers.peers import DIAL_TIMEOUT_S, REDIAL_S, REFUSED_REDIAL_S
+from ...raft import fence
 from ...raft.members import Members
 from ...raft.messages import (
     FRAME_HEAD,
@@ -24,6 +26,7 @@ from ...raft.messages import (
     AppendEntries,
     Hello,
     Message,
+    Refusal,
     RepairData,
     decode_message,
     encode_frame,
@@ -85,6 +88,10 @@ class Network:
         self._rng = rng
         self._delay_s = delay_s
         self._delay_s_min = delay_s_min
+        self.far: set[str] = set()
+        """The nodes at a second site."""
+        self.line_s = 0.0
+        """The time that a message takes from one site to the other, on top of the usual."""
         self._nodes: dict[str, Endpoint] = {}
         self._outbound: dict[tuple[str, str], Connection] = {}
         self._inbound: dict[tuple[str, str], Connection] = {}
@@ -166,6 +173,10 @@ class Network:
             delay_s += random() * LATE_S
         return delay_s
 
+    def _delay_on(self, connection: Connection) -> float:
+        crosses = (connection.source.id in self.far) != (connection.target.id in self.far)
+        return self._delay() + crosses * self.line_s
+
     def _dial_after(self, source: Endpoint, life: int, peer: str, delay_s: float) -> None:
         self._scheduler.after(delay_s + 2 * self._delay(), partial(self._dial, source, life, peer))
 
@@ -216,11 +227,22 @@ class Network:
             pause_s = REFUSED_REDIAL_S if connection.is_refused else REDIAL_S
             self._dial_after(source, source.life, peer, self._rng.uniform(*pause_s))
 
+    def _refused(self, connection: Connection, refusal: Refusal) -> None:
+        """Hand a refusal to the dialler; if that is fenced by it, it hangs up on all others."""
+        source, peer, succession = connection.source, connection.target.id, refusal.succession
+        is_heard = connection.is_open and not self._is_cut(peer, source.id)
+        if is_heard and succession is not None and fence.heed(source.members, peer, succession):
+            self._trace.add(f"{source.id} is fenced by {peer}")
+            for (target, _), inbound in self._inbound.items():
+                if target == source.id:
+                    self._scheduler.after(self._delay(), partial(self._break, inbound))
+        self._break(connection)
+
     def _send(self, connection: Connection, message: Message) -> None:
         frame = encode_frame(message)
         connection.under_way.append(frame)
         self._trace.add_digest(connection.sending, frame[0], partial(_brief, message))
-        arrives_at = self._scheduler.now + self._delay()
+        arrives_at = self._scheduler.now + self._delay_on(connection)
         connection.arrives_at = max(arrives_at, connection.arrives_at + 1e-6)
         self._scheduler.at(connection.arrives_at, partial(self._arrive, connection))
 
@@ -246,9 +268,10 @@ class Network:
         _, digest = FRAME_HEAD.unpack(head)
         message = decode_message(memoryview(body), digest)
         if isinstance(message, Hello):
-            if why_refused(message, target.members) is not None:
+            if (refusal := why_refused(message, target.members)) is not None:
                 connection.is_refused = True
-                self._scheduler.after(self._delay(), partial(self._break, connection))
+                refused = partial(self._refused, connection, refusal)
+                self._scheduler.after(self._delay_on(connection), refused)
                 return
             old = self._inbound.get((target.id, source))
             self._inbound[target.id, source] = connection

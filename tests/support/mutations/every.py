@@ -13,6 +13,7 @@ from support.mutations import (  # noqa: F401
     log,
     members,
     restores,
+    sites,
     snapshots,
     versions,
 )

@@ -1,0 +1,158 @@
+"""What an operator can do with the folder of a fenced node while that is stopped."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing, suppress
+from dataclasses import dataclass
+from itertools import chain, filterfalse
+
+from ...storage.batches.batch import Batch
+from ...storage.errors import CorruptBatch
+from ...storage.filesystem import OS_FILES, FileSystem
+from ...storage.folder.data_folder import ASIDE_SUFFIX, DataFolder, set_aside
+from ...storage.folder.node_mark import Succession
+from ...storage.inspection.stopped_folder import StoppedFolder
+from ...storage.segments.names import STORE_SUFFIX, generation_of
+from ...storage.segments.store import Store
+from ..config import ReplicaConfig
+from ..snapshots.staging import keep_as_piece
+from .forced_recovery import NotConfirmed, apply_all, write_applied
+from .recovery import Recovered, open_folder
+
+_CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
+_SCAN_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Rejoined:
+    node: str
+    cluster_id: str
+    """Id of the cluster that the folder belongs to now."""
+    kept_bytes: int
+    """Bytes of segments that the node need not fetch."""
+    discarded: dict[str, int]
+    """Number of records that only the old cluster had, by stream."""
+
+
+def fence_of(folder: StoppedFolder) -> Succession:
+    """Return the succession that has fenced the folder's node. Raises NotConfirmed."""
+    fence = _fence(folder)
+    if fence is None:
+        raise NotConfirmed(
+            f"{folder.path} is not fenced: if its cluster was replaced, let the node run until it "
+            "has reached the new one"
+        )
+    return fence
+
+
+def fence_in(path: str) -> Succession:
+    """Return `fence_of` the folder `path`. Also raises StorageError, OSError."""
+    with StoppedFolder.open(path) as folder:
+        return fence_of(folder)
+
+
+def _fence(folder: StoppedFolder) -> Succession | None:
+    mark = folder.mark
+    if mark is None or not isinstance(mark.fence, Succession):
+        return None
+    return mark.fence if mark.cluster_id in (None, mark.fence.old_cluster_id) else None
+
+
+def is_unshared(fence: Succession) -> Callable[[Batch], bool]:
+    """Return a test for the old cluster's batches that the new one does not have."""
+    return lambda batch: not fence.shares(batch.index, batch.term)
+
+
+def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str:
+    """Lift the fence of the cluster `cluster_id` for good, and return the node's id.
+
+    A node that was down and is not fenced yet is spared it. Blocks; raises NotConfirmed,
+    StorageError, OSError.
+    """
+    with StoppedFolder.open(path, files) as stopped:
+        fence, mark = _fence(stopped), stopped.mark
+    if mark is None:
+        raise NotConfirmed(f"{path} does not say whose data it is")
+    if fence is not None and fence.new_cluster_id != cluster_id:
+        raise NotConfirmed(f"{path} is fenced by {fence.new_cluster_id}, not by {cluster_id}")
+    if not _CLUSTER_ID.fullmatch(cluster_id) or cluster_id == mark.cluster_id:
+        raise NotConfirmed(f"{cluster_id} is not the id of another cluster")
+    with DataFolder.open(path, mark.id, files) as folder:
+        folder.overrule(cluster_id)
+    return mark.id
+
+
+def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -> Rejoined:
+    """Pass a fenced node's folder to the cluster that has replaced its own.
+
+    The node becomes one with an empty disk, under a new disk id, whose first snapshot is fetched
+    already as far as both clusters have the same batches. After an interruption it fetches more.
+    Blocks; raises StorageError, OSError, and NotConfirmed if only this folder has some records,
+    unless it `discards` them.
+    """
+    with StoppedFolder.open(path, files) as stopped:
+        fence = fence_of(stopped)
+        assert stopped.mark is not None
+        node = stopped.mark.id
+    with closing(open_folder(ReplicaConfig(node, path, ("", 0), {}), files)) as recovered:
+        # The newest records are only in the log. A start would cut them off the segments again.
+        apply_all(recovered)
+        write_applied(recovered)
+        recovered.stream_files.sync()
+        unshared = _count_unshared(recovered, fence, files)
+    if unshared and not discards:
+        counts = ", ".join(f"{count} of {name}" for name, count in unshared.items())
+        raise NotConfirmed(
+            f"{path} has records that the new cluster lacks: {counts}. Save them with "
+            "`cute log export --unshared`, then say --discard"
+        )
+    set_aside(path, node, files, cluster_id=fence.new_cluster_id)
+    with DataFolder.open(path, node, files) as folder:
+        aside, kept_bytes = folder.streams_folder + ASIDE_SUFFIX, 0
+        for stream in filter(str.isdecimal, files.listdir(aside)):
+            # Both clusters may have compacted since, each to other bytes under the same name.
+            for segment in _segments(files, f"{aside}/{stream}"):
+                if not generation_of(segment) and (size := _cut_to_shared(files, segment, fence)):
+                    keep_as_piece(files, folder, int(stream), segment)
+                    kept_bytes += size
+    return Rejoined(node, fence.new_cluster_id, kept_bytes, unshared)
+
+
+def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) -> dict[str, int]:
+    """Return the number of offsets that only the old cluster has, for each stream with any."""
+    counts = {}
+    for name, stream in sorted(recovered.machine.streams.items()):
+        shared_end = stream.log_start_offset
+        for segment in reversed(_segments(files, recovered.folder.stream_folder(stream.id))):
+            batches = filterfalse(is_unshared(fence), _batches(files, segment))
+            if end := max((batch.next_offset for batch in batches), default=0):
+                shared_end = max(shared_end, end)
+                break
+        if shared_end < stream.next_offset:
+            counts[name] = stream.next_offset - shared_end
+    return counts
+
+
+def _segments(files: FileSystem, stream_folder: str) -> list[str]:
+    """Return the paths of a stream's segments, oldest first."""
+    names = files.listdir(stream_folder) if files.exists(stream_folder) else []
+    return [f"{stream_folder}/{name}" for name in sorted(names) if name.endswith(STORE_SUFFIX)]
+
+
+def _batches(files: FileSystem, segment: str) -> Iterator[Batch]:
+    """Yield a segment's batches up to the first damaged one."""
+    with closing(Store.open(files, segment, is_durable=True)) as store, suppress(CorruptBatch):
+        yield from chain.from_iterable(store.scan(0, _SCAN_BYTES))
+
+
+def _cut_to_shared(files: FileSystem, segment: str, fence: Succession) -> int:
+    """Cut a segment after the sound batches that both clusters have; return its new size."""
+    size = sum(
+        each.size for each in _batches(files, segment) if fence.shares(each.index, each.term)
+    )
+    with closing(files.open(segment)) as file:
+        file.truncate(size)
+        file.sync()
+    return size

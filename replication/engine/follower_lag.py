@@ -1,0 +1,104 @@
+"""How far each member's copy is behind: what would be lost if only that member were left.
+
+Every node notes when entries were committed and how far the others have got, so that a new leader
+can speak for a member that has been cut off since before its election. A node that has started
+since then learns both from the leader's reports.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import NamedTuple
+
+from ..raft.core import RaftCore
+from ..raft.messages import Behind, Reach
+from ..runtime import clock
+
+MARKS_MAX = 4096
+"""Number of marks at which they are thinned out; a year of them then takes about half as many."""
+PRECISION = 0.01
+"""Share by which thinning may make a copy seem older than it is."""
+
+
+class Mark(NamedTuple):
+    """The point at which the entries from a Raft index on, up to the next mark, were committed."""
+
+    first_index: int
+    at: float
+    bytes_before: int
+
+
+class FollowerLag:
+    def __init__(self, core: RaftCore) -> None:
+        self.fetched_bytes: int | None = None
+        """Bytes of a snapshot that this node has fetched so far; None if it fetches none."""
+        self._core = core
+        self._marks: list[Mark] = []
+        self._commit = core.commit_index()
+        """Raft index up to which there are marks."""
+        self._bytes = 0
+        """Bytes of the entries that were committed since this node started."""
+        self._has: dict[str, int] = {}
+        """Raft index up to which each peer was last known to have the log."""
+
+    def poll(self, now: float) -> None:
+        """Note the entries committed since the last call."""
+        core = self._core
+        commit = core.commit_index()
+        if commit > self._commit:
+            self._marks.append(Mark(self._commit + 1, now, self._bytes))
+            self._bytes += core.journal.bytes_between(self._commit, commit)
+            self._commit = commit
+            if len(self._marks) >= MARKS_MAX:
+                self._marks = _thinned(self._marks, now)
+
+    def behind(self, peer: str) -> Behind | None:
+        """Return what `peer` lacks; None if this node does not lead, or never learned of it.
+
+        Of a copy that is older than any member remembers, the figures are lower bounds.
+        """
+        core = self._core
+        has = core.match_index(peer) or self._has.get(peer)
+        if has is None or not core.is_leader or peer == core.node_id:
+            return None
+        in_log = core.journal.bytes_between(has, core.commit_index())
+        if has >= self._commit or not self._marks:
+            return Behind(has, 0, in_log)
+        place = bisect_right(self._marks, has + 1, key=attrgetter("first_index"))
+        mark = self._marks[max(place - 1, 0)]
+        is_in_log = has >= core.journal.base_index
+        size = in_log if is_in_log else max(in_log, self._bytes - mark.bytes_before)
+        return Behind(has, int((clock.now() - mark.at) * 1000), size)
+
+    def told(self) -> Reach:
+        """Return this node's part of a report."""
+        core = self._core
+        found = {member.id: self.behind(member.id) for member in core.members.newest.members}
+        behind = {peer: each for peer, each in found.items() if each is not None}
+        self._has |= {peer: each.has_index for peer, each in behind.items()}
+        has = min(core.commit_index(), core.journal.wal.durable_index)
+        return Reach(has, self.fetched_bytes, behind)
+
+    def heard(self, peer: str, reach: Reach) -> None:
+        """Take in that part of a peer's report."""
+        core = self._core
+        self._has[peer] = reach.has_index
+        for node, behind in reach.behind.items():
+            if core.members.newest.get(node) is None:
+                continue
+            self._has[node] = behind.has_index
+            first = self._marks[0].first_index if self._marks else self._commit + 1
+            # Before this node has caught up, its count of bytes lacks what the leader's has.
+            if behind.has_index + 1 < first and behind.ms and core.synced:
+                at = clock.now() - behind.ms / 1000
+                self._marks.insert(0, Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
+
+
+def _thinned(marks: list[Mark], now: float) -> list[Mark]:
+    """Return the marks without those that follow the one before closely, for their age."""
+    kept = marks[:1]
+    for mark in marks[1:]:
+        if mark.at - kept[-1].at > PRECISION * (now - mark.at):
+            kept.append(mark)
+    return kept

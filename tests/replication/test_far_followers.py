@@ -1,0 +1,60 @@
+"""What a leader sends to followers that lag, and whom a node asks for a snapshot's segments."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from cute_logger.replication.config import Limits
+from cute_logger.replication.raft import leading
+from cute_logger.replication.raft.messages import Reach
+from cute_logger.replication.runtime import clock
+from cute_logger.replication.snapshots.neighbours import PATIENCE_S, SHUN_S, Distant, Neighbours
+from support.replicas import MakeCluster, until
+
+MIB = 1 << 20
+
+
+async def test_catch_up_by_the_log_is_paced_unless_commits_wait_for_it(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """At one byte a second only the first window gets through, and what is appended since."""
+    monkeypatch.setattr(leading, "WINDOW_BYTES", MIB // 4)
+    monkeypatch.setattr(leading, "BATCH_BYTES", MIB // 16)
+    cluster = await make_cluster(limits=Limits(log_catchup_bytes_per_s=1))
+    leader = await cluster.leader()
+    slow, other = (name for name in cluster.running if name != leader.id)
+    await cluster.stop(slow)
+    for _ in range(20):
+        last = await cluster.append(bytes(MIB // 16))
+    await cluster.start(slow)
+    core = leader._engine.core
+    await until(lambda: clock.now() + 10 < core._resume_at < math.inf, "a pause")
+    assert (core.match_index(slow) or 0) < last.index
+    await cluster.stop(other)
+    assert (await cluster.append(b"needs the slow one")).index > last.index
+
+
+def test_a_near_node_is_asked_or_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = [0.0]
+    monkeypatch.setattr(clock, "now", lambda: now[0])
+    peers = {"n4": Distant(0.2, Reach(99, None, {})), "n5": Distant(0.19, Reach(99, None, {}))}
+    near = Neighbours("n2", lambda: peers)
+    assert near.source("n4", 50) == "n4", "n5 is as far"
+    peers["n3"] = Distant(0.001, Reach(0, 1_000, {}))
+    assert near.source("n4", 50) == "n4", "n3 waits for this node"
+    peers["n1"] = Distant(0.001, Reach(0, 1_000, {}))
+    assert near.source("n4", 50) is None
+    now[0] += PATIENCE_S
+    assert near.source("n4", 50) == "n4", "n1 is stuck"
+    peers["n1"] = Distant(0.001, Reach(0, 2_000, {}))
+    assert near.source("n4", 50) is None
+    peers["n1"] = Distant(0.001, Reach(50, None, {}))
+    assert near.source("n4", 50) == "n1"
+    near.failed("n1")
+    assert near.source("n4", 50) == "n4"
+    now[0] += SHUN_S
+    assert near.source("n4", 50) == "n1"
+    peers["n4"] = Distant(0.005, None)
+    assert near.source("n4", 50) == "n4", "the leader is near enough"

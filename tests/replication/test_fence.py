@@ -1,0 +1,183 @@
+"""Who may fence a cluster and who may not, and what a fenced node keeps when it joins the new one.
+
+The simulator's mode `sites` has the fence under partitions, restarts and power failures.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from contextlib import closing
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cute_logger.replication.config import ReplicaConfig
+from cute_logger.replication.engine.fenced_folder import fence_in, overrule, rejoin
+from cute_logger.replication.engine.forced_recovery import NotConfirmed, bootstrap_anew, force
+from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.peers.admission import why_refused
+from cute_logger.replication.raft.fence import heed
+from cute_logger.replication.raft.members import Config, Member, Members, succeeding
+from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
+from cute_logger.replication.replica import Replica
+from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.folder.node_mark import Succession
+from support.replicas import Cluster, MakeCluster, append_of, until
+
+TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
+
+
+def members_of(cluster_id: str, succession: Succession | None = None) -> Members:
+    config = Config.of(Member(name, name, 0, disk_id=f"disk of {name}") for name in ("n1", "n4"))
+    members = Members("n1", "disk of n1", config)
+    members.add(1, succeeding(config, succession))
+    members.cluster_id = cluster_id
+    return members
+
+
+@pytest.mark.parametrize(
+    ("peer", "changes"),
+    [
+        ("stranger", {}),
+        ("n4", {"old_cluster_id": "unrelated"}),
+        ("n4", {"disk_id": "guessed"}),
+        ("n4", {"node": "removed"}),
+        ("n4", {"new_cluster_id": "given up"}),
+    ],
+)
+def test_only_a_members_word_on_this_cluster_fences(peer: str, changes: dict[str, str]) -> None:
+    members = members_of("old")
+    members.overruled = ("given up",)
+    assert not heed(members, peer, msgspec.structs.replace(TAKEN_OVER, **changes))
+    assert members.fenced_by is None
+    assert heed(members, "n4", TAKEN_OVER)
+
+
+def test_a_cluster_fences_all_before_it_and_no_other() -> None:
+    members = members_of("newest", TAKEN_OVER)
+    again = Succession("new", "newest", "n1", "disk of n1", 20, 2)
+    members.add(2, succeeding(members.newest.without("n4").put(Member("n5", "n5", 0)), again))
+
+    def told(cluster_id: str) -> Succession | None:
+        hello = Hello(PROTOCOL, "n2", cluster_id, None, "d", ("n2", 0), 1, "n1", NEWEST_LEVEL)
+        refusal = why_refused(hello, members)
+        assert refusal is not None
+        return refusal.succession
+
+    assert [told(each) for each in ("old", "new", "sibling")] == [TAKEN_OVER, again, None]
+    assert not heed(members, "n5", TAKEN_OVER)
+
+
+async def with_copy(make_cluster: MakeCluster, *values: bytes) -> tuple[Cluster, str]:
+    """A cluster whose learner n4 has these records, and is down; and the cluster's id."""
+    cluster = await make_cluster()
+    await cluster.start_new("n4")
+    leader = await cluster.leader()
+    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
+    await leader.members.add("n4", cluster.addresses["n4"], "learner", timeout_s=60)
+    for value in values:
+        await cluster.append(value)
+    await cluster.values("n4")
+    await cluster.stop("n4")
+    return cluster, leader.status.cluster_id or ""
+
+
+async def take_over(cluster: Cluster, old: str) -> Replica:
+    """Start n4 as a new cluster, and wait until all others are fenced."""
+    force(str(cluster.folder_of("n4")), "n4", {"n4": cluster.addresses["n4"]}, old)
+    fenced = list(cluster.running.values())
+    await cluster.start("n4")
+    await until(lambda: all(node.status.fenced_by for node in fenced), "the fence")
+    await until(lambda: cluster.running["n4"].status.ready, "n4 to lead")
+    return cluster.running["n4"]
+
+
+async def test_a_restored_copy_at_a_members_address_stops_nothing(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster, _ = await with_copy(make_cluster, b"a")
+    config = ReplicaConfig("n4", str(cluster.folder_of("n4")), cluster.addresses["n4"], {})
+    with closing(open_folder(config, OS_FILES)) as recovered:
+        assert not bootstrap_anew(recovered, cluster.addresses, "a backup").fences
+    old = list(cluster.running.values())
+    await cluster.start("n4")
+    await until(lambda: all("n4" in node._peers.refused_by for node in old), "all to meet it")
+    await until(lambda: "n4" in old[0].status.cluster().other_clusters, "it to be named")
+    await cluster.stop("n4")
+    await cluster.append(b"b")
+
+
+async def test_a_copy_that_takes_over_elsewhere_stops_nothing(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
+    """It calls the old nodes, and so does somebody who repeats its words."""
+    cluster, old = await with_copy(make_cluster, b"a")
+    await cluster.start_new("elsewhere")
+    await cluster.stop("elsewhere")
+    address, copy = cluster.addresses.pop("elsewhere"), str(tmp_path / "copy")
+    shutil.copytree(cluster.folder_of("n4"), copy)
+    force(copy, "n4", cluster.addresses | {"n4": address}, old)
+    peers = {name: cluster.addresses[name] for name in cluster.initial_members}
+    node = await Replica.start(ReplicaConfig("n4", copy, address, peers))
+    try:
+        await until(lambda: len(node._peers.refused_by) == 3, "it to call all")
+        (succession,) = node._engine.core.members.newest.successions
+        hello = Hello(PROTOCOL, "n4", old, None, succession.disk_id, address, 1, "n1", NEWEST_LEVEL)
+        _, writer = await asyncio.open_connection(*cluster.addresses["n1"])
+        for message in (hello, Refusal("replaced", False, succession)):
+            writer.write(b"".join(encode_frame(message)))
+        links = cluster.running["n1"]._peers
+        await until(lambda: links._turned_away.get("n4", "").startswith("the same data"), "a no")
+        writer.close()
+        await cluster.append(b"b")
+        assert not any(each.status.fenced_by for each in cluster.running.values())
+    finally:
+        await node.stop()
+
+
+async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: MakeCluster) -> None:
+    """n3 has no more than the new cluster, and only in its log. n1 has another last record."""
+    shared = [bytes([number]) * 100_000 for number in range(5)]
+    cluster, old = await with_copy(make_cluster, *shared)
+    await cluster.values("n3")
+    await cluster.crash("n3")
+    await cluster.append(b"old")
+    await cluster.values("n1")
+    with pytest.raises(NotConfirmed, match="is not fenced"):
+        rejoin(str(cluster.folder_of("n3")))
+    await cluster.stop("n1", "n2")
+    new = await take_over(cluster, old)
+    await new.writes.append(append_of(b"new"), timeout_s=60)
+    await cluster.start("n1", "n3")
+    await until(lambda: all(cluster.running[n].status.fenced_by for n in ("n1", "n3")), "a fence")
+    await cluster.stop("n1", "n3")
+
+    n1, n3 = (str(cluster.folder_of(name)) for name in ("n1", "n3"))
+    with pytest.raises(NotConfirmed, match="lacks: 1 of s"):
+        rejoin(n1)
+    with pytest.raises(NotConfirmed, match="is fenced by"):
+        overrule(n1, old)
+    assert fence_in(n1).new_cluster_id == new.status.cluster_id
+    assert (rejoin(n1, discards=True).discarded, rejoin(n3).discarded) == ({"s": 1}, {})
+    cluster.initial_members.append("n4")
+    new._engine.background.persistence.renew()
+    for name in ("n1", "n3"):
+        await cluster.start(name)
+        fetching = cluster.running[name]._engine.background.snapshots._catchup
+        await new.members.add(name, cluster.addresses[name], "learner", timeout_s=60)
+        assert await cluster.values(name) == [*shared, b"new"]
+        assert 0 < fetching.fetched_bytes < 100_000
+
+
+async def test_a_fenced_node_can_become_a_cluster_of_its_own(make_cluster: MakeCluster) -> None:
+    cluster, old = await with_copy(make_cluster, b"a")
+    await cluster.values("n1")
+    new = await take_over(cluster, old)
+    await cluster.stop("n1")
+    force(str(cluster.folder_of("n1")), "n1", {"n1": cluster.addresses["n1"]}, old)
+    await cluster.start("n1")
+    assert await cluster.values("n1") == [b"a"]
+    assert new.status.is_leader

@@ -1,0 +1,186 @@
+"""The loss of the first site and the way back, under load, as the runbook has them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import count, pairwise
+from pathlib import Path
+from typing import NamedTuple
+
+from cute_logger.client import AsyncClient, CuteError
+from cute_logger.replication.inspection.survey import survey
+from cute_logger.storage.inspection.stopped_folder import StoppedFolder
+
+from .processes import http
+from .runbooks import Runbook
+from .two_sites import FAR, FIRST, TwoSites, eventually
+
+STREAM = "orders"
+APPEND_EVERY_S = 0.05
+
+
+class Ack(NamedTuple):
+    at: float
+    offset: int
+    value: bytes
+
+
+@dataclass
+class Story:
+    """One run. Whatever must hold on any machine is asserted; times are only noted."""
+
+    sites: TwoSites
+    book: Runbook
+    acks: list[Ack] = field(default_factory=list)
+    figures: dict[str, float] = field(default_factory=dict)
+
+    async def play(self, *, mib: int, steady_s: float, cut_s: float, has_disks: bool) -> None:
+        sites, cluster = self.sites, self.sites.cluster
+        async with AsyncClient(cluster.urls, timeout=120) as log, asyncio.TaskGroup() as group:
+            await log.create_stream(STREAM)
+            await log.create_stream("bulk", {"segment.bytes": "4MiB"})
+            for _ in range(4 * mib):
+                await log.produce("bulk", os.urandom(1 << 18))
+            await sites.add_learner()
+            writing = group.create_task(self._write(log))
+            await self._appends(steady_s)
+            await self._cut(cut_s)
+            said_s, fire_at = await self._burn()
+            await self._take_over()
+            self.figures["gap at the take-over, s"] = self._gap_s(fire_at)
+            exported = await self._return()
+            await self._come_back(has_disks=has_disks)
+            writing.cancel()
+        await self._judge(said_s, fire_at, exported)
+
+    async def _write(self, log: AsyncClient) -> None:
+        for number in count():
+            with suppress(CuteError):
+                receipt = await log.produce(STREAM, value := b"order %d" % number)
+                self.acks.append(Ack(time.monotonic(), receipt.first_offset, value))
+            await asyncio.sleep(APPEND_EVERY_S)
+
+    async def _appends(self, seconds: float = 0.0) -> None:
+        """Wait for that long, and for some more appends."""
+        await asyncio.sleep(seconds)
+        wanted = len(self.acks) + 3
+
+        async def are_there() -> bool:
+            return len(self.acks) >= wanted
+
+        await eventually(are_there, "appends")
+
+    def _gap_s(self, since: float) -> float:
+        return max(b.at - a.at for a, b in pairwise(self.acks) if b.at > since)
+
+    async def _behind_s(self) -> float:
+        async def told() -> list[float]:
+            metric = "cute_follower_behind_seconds"
+            found = [await self.sites.metric(name, metric, peer=FAR) for name in FIRST]
+            return [seconds for seconds in found if seconds is not None]
+
+        return float(max(await eventually(told, "a leader that knows how far the learner is")))
+
+    async def _cut(self, cut_s: float) -> None:
+        sites, url = self.sites, self.sites.cluster.url(FAR)
+        sites.cut()
+        await self._appends(cut_s)
+        behind_s = self.figures["behind at the end of the cut, s"] = await self._behind_s()
+        if sites.network is not None:
+            assert (await http("GET", f"{url}/readyz"))[0] == 200
+            assert (await http("GET", f"{url}/v1/streams/{STREAM}/records"))[1]["records"]
+        sites.heal()
+        healed_at, newest = time.monotonic(), self.acks[-1].offset
+
+        async def has_caught_up() -> bool:
+            return (await http("GET", f"{url}/v1/streams/{STREAM}"))[1]["high_watermark"] > newest
+
+        await eventually(has_caught_up, f"the learner to make up for {behind_s} s")
+        self.figures["catch-up after the cut, s"] = time.monotonic() - healed_at
+
+    async def _burn(self) -> tuple[float, float]:
+        """Lose the line, then the site. Return what the metric said last, and the time."""
+        self.sites.cut()
+        await self._appends(1.0)
+        said_s = await self._behind_s()
+        self.sites.cluster.kill(*FIRST)
+        return said_s, time.monotonic()
+
+    async def _take_over(self) -> None:
+        cluster = self.sites.cluster
+        cluster.kill(FAR)
+        rows = (line.split() for line in (await self.book.do()).splitlines())
+        self.book.here["CLUSTER_ID"] = next(row[1] for row in rows if row[:1] == ["cluster"])
+        assert "are fenced once they reach" in await self.book.do()
+        cluster.start(FAR)
+        await self._appends()
+
+    async def _return(self) -> list[bytes]:
+        """Start the first site with its disks; return the records that only it has."""
+        sites, cluster = self.sites, self.sites.cluster
+        sites.heal()
+        cluster.start(*FIRST)
+
+        async def are_fenced() -> bool:
+            return all([(await sites.status(name)).get("fenced_by") for name in FIRST])
+
+        await eventually(are_fenced, "the first site to be fenced")
+        await self._appends()
+        cluster.kill(*FIRST)
+        ahead = max(FIRST, key=lambda name: _reach(cluster.data_of(name)))
+        own, self.book.here["/var/lib/cute/n1"] = cluster.data_of("n1"), str(cluster.data_of(ahead))
+        await self.book.do()
+        self.book.here["/var/lib/cute/n1"] = str(own)
+        lines = (cluster.folder / "lost.jsonl").read_text().splitlines()
+        return [json.loads(line)["value"].encode() for line in lines]
+
+    async def _come_back(self, *, has_disks: bool) -> None:
+        sites, cluster, network = self.sites, self.sites.cluster, self.sites.network
+        await self.book.do()
+        for name in () if has_disks else FIRST:
+            shutil.rmtree(cluster.data_of(name))
+        cluster.initial_members, cluster.joining = [*FIRST, FAR], {*FIRST, FAR}
+        cluster.start(*FIRST)
+        began, crossed = time.monotonic(), network.bytes_from_afar() if network else 0
+        await self.book.do()
+        await cluster.leader()
+        if network is not None:
+            self.figures["MiB over the line"] = (network.bytes_from_afar() - crossed) / (1 << 20)
+        await self.book.do()
+        await self._appends()
+        self.figures["gap on the way back, s"] = self._gap_s(began)
+        roles = {node["id"]: node["role"] for node in (await sites.status("n1"))["nodes"]}
+        assert roles == dict.fromkeys(FIRST, "voter") | {FAR: "learner"}
+
+    async def _judge(self, said_s: float, fire_at: float, exported: list[bytes]) -> None:
+        cluster = self.sites.cluster
+        async with AsyncClient(cluster.url("n1")) as log:
+            records = await log.read(STREAM, limit=10**6, consistency="linearizable")
+            saved = await log.read(f"{STREAM}.lost", limit=10**6, consistency="linearizable")
+        values = [record.value for record in records]
+        assert len(set(values)) == len(values), "a record is at two places"
+        for name in cluster.http:
+            url = f"{cluster.url(name)}/v1/streams/{STREAM}/records"
+            asked = {"offset": len(values) - 1, "consistency": "linearizable"}
+            last = (await http("GET", url, params=asked))[1]["records"][0]
+            assert last["value"].encode() == values[-1]
+        lost = [ack for ack in self.acks if values[ack.offset : ack.offset + 1] != [ack.value]]
+        assert lost, "the cut before the fire has lost nothing"
+        assert not {ack.value for ack in lost} & set(values), "a record has moved"
+        first = self.acks.index(lost[0])
+        assert lost == self.acks[first : first + len(lost)], "the old site has acknowledged again"
+        assert {ack.value for ack in lost} <= set(exported)
+        assert not {ack.value for ack in self.acks[:first]} & set(exported)
+        assert [record.value for record in saved] == exported
+        self.figures |= {"lost, s": fire_at - lost[0].at, "the metric had said, s": said_s}
+
+
+def _reach(path: Path) -> tuple[int, int]:
+    with StoppedFolder.open(str(path)) as folder:
+        return survey(folder).reach
