@@ -130,11 +130,12 @@ groups:
           summary: These nodes belong to another cluster than within the last day. Was that meant?
           runbook: docs/runbooks/majority-gone.md
 
-      - alert: CuteFenced
-        expr: cute_fenced{job="cute"} == 1
+      - alert: CuteTwoClusters
+        expr: max(cute_fenced{job="cute"}) > 0 or max(cute_other_cluster_nodes{job="cute"}) > 0
+        for: 1m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} belongs to a cluster that was replaced, and may have records that no other node has."
+          summary: Nodes of a replaced or other cluster are running. They may have records that no other node has.
           runbook: docs/runbooks/two-clusters.md
 
       - alert: CuteGroupLag

@@ -88,6 +88,7 @@ def force_(
         )
         if done.fences:
             print("nodes of the old cluster are fenced once they reach the new one, and no sooner")
+            print("`cute recover rejoin` lets a fenced node join with the data that it has")
         elif not rehearsal:
             print("the old cluster is below feature level 6 and cannot be fenced: keep it stopped")
         print_recovery(done, [name for name in addresses if name != node])

@@ -1,4 +1,4 @@
-"""What an operator can do with the folder of a fenced node while that is stopped."""
+"""The folder of a stopped, fenced node: lifting its fence, and passing it to the new cluster."""
 
 from __future__ import annotations
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import logging
+import re
 import shutil
 from pathlib import Path
 from typing import Any
@@ -59,10 +60,16 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
         await log.create_stream("s")
         await sites.add_learner()
         old = (await log.cluster()).cluster_id or ""
-        status = await cute_here(
-            "cluster", "status", "--server", cluster.url(await cluster.leader())
-        )
-        assert f"{FAR} is " in status.stdout.decode().splitlines()[-1]
+
+        async def is_in_status() -> bool:
+            status = await cute_here(
+                "cluster", "status", "--server", cluster.url(await cluster.leader())
+            )
+            return (
+                re.search(rf"^{FAR} is .+ and .+ behind$", status.stdout.decode(), re.M) is not None
+            )
+
+        await eventually(is_in_status, "the learner's lag")
 
         # A learner without a leader stays ready for local reads.
         cluster.kill(*FIRST)
@@ -106,6 +113,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
         assert (await finding(sites, "fenced", *FIRST))["verdict"] == "down"
         assert (await finding(sites, "fenced", *FIRST, FAR))["verdict"] == "attention"
         assert old in (await finding(sites, "other_cluster", FAR))["reason"]
+        assert await sites.metric(FAR, "cute_other_cluster_nodes")
         assert (await http("GET", f"{cluster.url('n1')}/readyz"))[1]["reason"] == "fenced"
         records = f"{cluster.url('n1')}/v1/streams/s/records"
         for method, body in (("GET", None), ("POST", {"records": [{"value": "late"}]})):

@@ -133,5 +133,6 @@ async def test_learners_count_for_no_majority_and_one_that_is_behind_is_named(
 def test_a_fenced_node(tmp_path: Path) -> None:
     """Real nodes say so in tests/cluster/test_second_site.py."""
     well = {'cute_ready{instance="n4", job="cute"}': 1.0}
-    name = 'cute_fenced{instance="n1", job="cute"}'
-    check_raised(tmp_path, {"CuteFenced"}, well | {name: 0.0}, well | {name: 1.0})
+    for metric in ("cute_fenced", "cute_other_cluster_nodes"):
+        name = f'{metric}{{instance="n1", job="cute"}}'
+        check_raised(tmp_path, {"CuteTwoClusters"}, well | {name: 0.0}, well | {name: 1.0})

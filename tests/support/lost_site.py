@@ -7,11 +7,13 @@ import json
 import os
 import shutil
 import time
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
 from itertools import count, pairwise
 from pathlib import Path
 from typing import NamedTuple
+
+import aiohttp
 
 from cute_logger.client import AsyncClient, CuteError
 from cute_logger.replication.inspection.survey import survey
@@ -50,6 +52,8 @@ class Story:
             await sites.add_learner()
             writing = group.create_task(self._write(log))
             await self._appends(steady_s)
+            if sites.network is not None:
+                await self._read_nearby()
             await self._cut(cut_s)
             said_s, fire_at = await self._burn()
             await self._take_over()
@@ -86,6 +90,20 @@ class Story:
             return [seconds for seconds in found if seconds is not None]
 
         return float(max(await eventually(told, "a leader that knows how far the learner is")))
+
+    async def _read_nearby(self) -> None:
+        """A client whose first address is the far one moves its subscription and reads here."""
+        far, near = (self.sites.cluster.url(name) for name in (FAR, "n1"))
+        async with AsyncClient([far, near]) as log, aclosing(log.tail(STREAM)) as records:
+
+            async def has_moved() -> bool:
+                await anext(records)
+                return log._caller._endpoints._preferred not in (None, far)
+
+            await eventually(has_moved, "a subscription at a near node")
+            began = time.monotonic()
+            await log.read(STREAM, limit=1)
+            self.figures["a read with both sites' addresses, s"] = time.monotonic() - began
 
     async def _cut(self, cut_s: float) -> None:
         sites, url = self.sites, self.sites.cluster.url(FAR)
@@ -127,10 +145,21 @@ class Story:
         sites.heal()
         cluster.start(*FIRST)
 
+        strays = 0
+
         async def are_fenced() -> bool:
+            """Meanwhile a new client tries the address that stands first."""
+            nonlocal strays
+            url, body = (
+                f"{cluster.url('n1')}/v1/streams/bulk/records",
+                {"records": [{"value": "x"}]},
+            )
+            with suppress(OSError, aiohttp.ClientError):
+                strays += (await http("POST", url, json=body))[0] == 200
             return all([(await sites.status(name)).get("fenced_by") for name in FIRST])
 
         await eventually(are_fenced, "the first site to be fenced")
+        self.figures["acknowledged by the old site on its return"] = strays
         await self._appends()
         cluster.kill(*FIRST)
         ahead = max(FIRST, key=lambda name: _reach(cluster.data_of(name)))

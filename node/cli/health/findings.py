@@ -163,6 +163,8 @@ def _disks(info: ClusterInfo) -> Iterator[Finding]:
 
 def _page(failure: str) -> str:
     """Return the runbook for a node that did not answer, by the error's text."""
+    if "is fenced" in failure:  # it takes no token but the root token
+        return "two-clusters"
     return "certificates" if "certificate" in failure else "peer-down"
 
 

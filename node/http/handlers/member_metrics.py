@@ -57,6 +57,12 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
     yield connected
     yield match
     yield clocks
+    yield GaugeMetricFamily(
+        "cute_other_cluster_nodes",
+        "Members and former members that call as nodes of another cluster. Look closer when it is"
+        " not 0.",
+        value=len(status.other_clusters),
+    )
 
 
 def followers(status: ClusterStatus) -> Iterator[Metric]:

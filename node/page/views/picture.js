@@ -86,11 +86,13 @@ function roleOf(node, isLeader) {
     ${node.drained && ", drained"}`;
 }
 
-function lagText({ lag, isHeard }) {
-  if (lag?.bytes) return `${lag.ms < 1_000 ? `${lag.ms} ms` : about(lag.ms)}, ${size(lag.bytes)}`;
+/** Time and bytes, for a learner and for a voter that has fallen behind; else entries. */
+function lagText({ lag, role, isHeard }) {
+  if (lag?.ms != null && (role === "learner" || lag.ms >= 1_000)) {
+    return html`${lag.ms < 1_000 ? `${lag.ms} ms` : about(lag.ms)}<br />${size(lag.bytes)}`;
+  }
   if (!isHeard || lag == null) return NOTHING;
-  // A leader of an older version counts entries only.
-  return lag.bytes === 0 || lag.entries === 0 ? "none" : plural(lag.entries, "entry", "entries");
+  return lag.entries === 0 ? "none" : plural(lag.entries, "entry", "entries");
 }
 
 function signed(offset) {

@@ -40,5 +40,6 @@ async def second_site(
         trial.expect(off_s <= METRIC_OFF_S, f"the metric was {off_s:.1f} s off")
         trial.expect(told["gap at the take-over, s"] <= TAKE_OVER_S, "the take-over was slow")
         trial.expect(told["gap on the way back, s"] <= WAY_BACK_S, "the way back stopped appends")
+        trial.expect(not told["acknowledged by the old site on its return"], "the fence came late")
         mib_max = (0.25 if has_disks else 1.5) * mib
         trial.expect(told["MiB over the line"] <= mib_max, f"too much crossed the line: {row}")
