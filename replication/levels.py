@@ -19,6 +19,7 @@ every member has introduced itself as one that knows it.
         negative offsets are kept; records may have 16 MiB;
         PutGroup, and commits that name their member: Kafka's groups outlive the leader;
         HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions;
+        side streams and links for large ones, which CompactStream settles;
         a forced recovery fences the old cluster
 """
 

@@ -53,6 +53,7 @@ LOADS = {
     "second-site": Load("drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
     "kafka-clients": Load("kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-speed": Load("kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
+    "kafka-transactions": Load("kafka.transactions", "--rounds 1 --megabytes 6 --small 5"),
     "event-stores": Load("peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),
     "demo": Load("drills.demo", "--kills 1 --lines-per-s 2000"),
     "failovers": Load("drills.failovers", "--kills 1"),

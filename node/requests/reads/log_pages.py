@@ -217,7 +217,7 @@ class _Filling:
         """Estimate the bytes that fill the page, from the streams' average record."""
         if self._passes is not None:
             return self._query.max_bytes
-        size = sum([each.segments.size_bytes for each in streams])
+        size = sum([each.size_bytes for each in streams])
         count = sum([each.next_offset - each.log_start_offset for each in streams])
         return min(self._query.max_bytes, self._query.limit * size // max(1, count))
 
