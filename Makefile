@@ -5,7 +5,7 @@ VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
-LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour kafka-clients demo failovers applications
+LOADS  := memory catchup backup compaction millions indexes jobs sends restarts many tls builds counts floods neighbour simulation kafka-clients demo failovers applications
 
 .PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours chaos mutations fuzz clean
 

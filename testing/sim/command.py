@@ -163,7 +163,9 @@ def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     for name in map(str.strip, (faults or "all").split(",")):
         if name not in ("all", "none", *FAULTS):
             raise click.UsageError(f"--faults: {name!r} is none of all, none, {', '.join(FAULTS)}")
-        names += {"all": USUAL_FAULTS if app else list(FAULTS), "none": []}.get(name, [name])
+        names += {"all": USUAL_FAULTS, "none": []}.get(name, [name])
+    if app is None and names == USUAL_FAULTS:
+        names = list(FAULTS)  # its clients are made for the lasting faults, too
     return Plan(os.path.abspath(app or WHOLE_SCENARIO), names, seconds)
 
 

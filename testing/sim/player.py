@@ -29,7 +29,7 @@ from .system.kernel import kernel
 WARM_UP_S: Final = 3.0
 """Virtual time for which seed 0 is played first, to see which libraries the programs import."""
 
-_exit, _handle = os._exit, signal.signal  # the real ones
+_exit, _handle, _set_timer = os._exit, signal.signal, signal.setitimer  # the real ones
 
 
 def main() -> None:
@@ -111,7 +111,7 @@ def _play(plan: Plan, seed: int, scratch: str, answer: int, until_s: float) -> N
         refuse_the_rest(imported)
         play = Play(plan, seed, report)
         _handle(signal.SIGALRM, play.look_for_progress)
-        signal.setitimer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
+        _set_timer(signal.ITIMER_REAL, STUCK_S, STUCK_S)
         kernel.scheduler.at(until_s, lambda: report(Outcome(seed, Verdict.VACUOUS)))
         play.run()
     except BaseException:

@@ -12,6 +12,7 @@ import os
 import random
 import secrets
 import select
+import signal
 import socket
 import sqlite3
 import ssl
@@ -20,7 +21,7 @@ import sys
 import threading
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -127,6 +128,44 @@ def death(sim: Sim) -> None:
 
     beside(sim, app)
     sim.eventually(lambda: len(set(lives)) == 2)
+
+
+@case
+def own_signals(sim: Sim) -> None:
+    lives: list[int] = []
+
+    async def app() -> None:
+        lives.append(os.getpid())
+        if len(lives) == 1:
+            signal.signal(signal.SIGUSR1, lambda number, _: show("handled", number))
+            signal.raise_signal(signal.SIGUSR1)
+            stop = asyncio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+            os.kill(os.getpid(), signal.SIGTERM)
+            show("stopped", await stop.wait())
+            os.kill(os.getpid(), signal.SIGKILL)
+            show("survived")
+
+    beside(sim, app)
+    sim.eventually(lambda: len(lives) == 2)
+
+
+@case
+def dropped_generators(sim: Sim) -> None:
+    async def numbers(loop: asyncio.AbstractEventLoop) -> AsyncIterator[int]:
+        try:
+            yield 1
+        finally:
+            await asyncio.sleep(0.1)
+            show("closed on its loop", asyncio.get_running_loop() is loop)
+
+    async def app() -> None:
+        held = [numbers(asyncio.get_running_loop())]
+        await anext(held[0])
+        await asyncio.to_thread(held.clear)
+        await asyncio.sleep(0.2)
+
+    beside(sim, app)
 
 
 @case
@@ -266,8 +305,11 @@ CASES |= {
     "real_thread": refused(lambda: _thread.start_new_thread(int, ())),
     "tls": refused(wrap_in_tls),
     "subprocess": refused(lambda: subprocess.run([sys.executable, "-c", ""], check=True)),
+    "alarm": refused(lambda: signal.alarm(0)),
+    "other_process": refused(lambda: os.kill(os.getpid() + 1, 0)),
     "c_library": lambda sim: beside(sim, lambda: __import__("psycopg")),
     "waiting_scenario": lambda sim: time.sleep(1),
+    "unknown_fault": lambda sim: sim.faults.append("flood"),
     "no_program": lambda sim: None,
     "name_twice": lambda sim: sim.run("n1", print),
     "no_function": lambda sim: sim.run("app", "shop.py"),  # type: ignore[arg-type]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import runpy
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -54,6 +55,15 @@ def test_a_dead_process_runs_no_finally_and_its_transaction_is_rolled_back(
     assert lines == ["starts", "1 0", "starts again", "2 0", "finally (0,)", "ends"]
 
 
+def test_a_program_may_signal_itself(outcomes: Outcomes) -> None:
+    told = ["starts", f"handled {signal.SIGUSR1:d}", "stopped True", "starts again", "ends"]
+    assert said(outcomes["own_signals"], "app") == told
+
+
+def test_a_generator_that_another_thread_drops_is_closed_on_its_loop(outcomes: Outcomes) -> None:
+    assert "closed on its loop True" in said(outcomes["dropped_generators"], "app")
+
+
 def test_a_program_waits_for_a_database_that_another_has_locked(outcomes: Outcomes) -> None:
     outcome = outcomes["locked_database"]
     assert_pass([outcome])
@@ -86,6 +96,9 @@ def test_the_synchronous_client_works(outcomes: Outcomes, name: str) -> None:
         ("real_thread", Verdict.ERROR, "use threading.Thread"),
         ("tls", Verdict.ERROR, "TLS is not simulated"),
         ("subprocess", Verdict.ERROR, "app at cases.py:"),
+        ("alarm", Verdict.ERROR, "alarms are not simulated"),
+        ("other_process", Verdict.ERROR, "signals to other processes"),
+        ("unknown_fault", Verdict.ERROR, "'flood' is none of kill-leader"),
         ("c_library", Verdict.ERROR, "psycopg opens real sockets: keep the table in sqlite3"),
         ("waiting_scenario", Verdict.ERROR, "only programs can wait"),
         ("no_program", Verdict.ERROR, "the scenario has no program"),

@@ -12,30 +12,7 @@ import pytest
 from cute_logger.testing.sim.plan import Verdict
 from support.command import cute_here
 from support.extent import extent, sampled
-from support.scenarios import assert_pass, play, said
-
-DOCS = Path(__file__).parents[2] / "docs"
-GUIDE = (DOCS / "simulation.md").read_text()
-EXAMPLES = {
-    "sim_shop.py": "charged twice",
-    "sim_workers.py": "in line 48 returned False",
-    "sim_count.py": "counted of",
-}
-"""Words of each example's failure."""
-
-
-def blocks(text: str, language: str) -> list[str]:
-    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-
-
-def write_examples(folder: Path, *, cured: bool) -> None:
-    for program in blocks(GUIDE, "python"):
-        text = program
-        for cure in blocks(GUIDE, "diff") if cured else ():
-            lines = cure.splitlines(keepends=True)
-            old, new = ("".join(each[1:] for each in lines if each[0] != no) for no in "+-")
-            text = text.replace(old, new)
-        (folder / program.split()[1]).write_text(text)
+from support.scenarios import DOCS, EXAMPLES, assert_pass, blocks, play, said, write_examples
 
 
 @pytest.mark.parametrize("name", sampled(EXAMPLES, ["sim_shop.py"]))

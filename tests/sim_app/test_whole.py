@@ -65,6 +65,6 @@ def test_the_simulator_notices_that(name: str, tmp_path: Path) -> None:
     loading = f"runpy.run_path({front_ends.__file__!r})"
     scenario.write_text(f"import runpy\nsimulate = {loading}['with_bug']({name!r})\n")
     last = play(scenario, range(SEEDS), front_ends.BUGS[name].faults.split() or USUAL_FAULTS)[-1]
-    print(f"noticed in seed {last.seed}: {last.reason}")
+    print(f"noticed in seed {last.seed}: {last.reason}")  # noqa: T201  # for `pytest -s`
     assert last.verdict is Verdict.FAIL, last.reason
     assert "Traceback" not in last.reason, "the bug was to be silent"

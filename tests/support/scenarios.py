@@ -2,12 +2,36 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 
 from cute_logger.testing.sim.campaign import played
 from cute_logger.testing.sim.plan import USUAL_FAULTS, Outcome, Plan, Verdict
+
+DOCS = Path(__file__).parents[2] / "docs"
+GUIDE = (DOCS / "simulation.md").read_text()
+EXAMPLES = {
+    "sim_shop.py": "charged twice",
+    "sim_workers.py": "in line 48 returned False",
+    "sim_count.py": "counted of",
+}
+"""Words of each example's failure."""
+
+
+def blocks(text: str, language: str) -> list[str]:
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+
+
+def write_examples(folder: Path, *, cured: bool) -> None:
+    for program in blocks(GUIDE, "python"):
+        text = program
+        for cure in blocks(GUIDE, "diff") if cured else ():
+            lines = cure.splitlines(keepends=True)
+            old, new = ("".join(each[1:] for each in lines if each[0] != no) for no in "+-")
+            text = text.replace(old, new)
+        (folder / program.split()[1]).write_text(text)
 
 
 def play(

@@ -49,6 +49,7 @@ LOADS = {
     "counts": Load("loads.counts", "--appends 20 --only frames"),
     "floods": Load("loads.floods", "--seconds 1 --only 'silence,no certificate'"),
     "neighbour": Load("loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
+    "simulation": Load("loads.simulation", "--seeds 2 --again 1 --only shop"),
     "kafka-clients": Load("kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-speed": Load("kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
     "event-stores": Load("peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _thread
+import signal
 import sys
 from collections.abc import Callable
 from typing import Any, Final
@@ -10,10 +11,14 @@ from typing import Any, Final
 from .kernel import NotSimulated, kernel
 
 _PROCESSES = "subprocesses are not simulated: start each program with sim.program or sim.run"
+_SIGNALS = "a real signal is not simulated: use os.kill(os.getpid(), …)"
+_NAMES = "a real look-up of a name is not simulated: use socket.getaddrinfo"
 REFUSED_EVENTS: Final = {
     "socket.__new__": "a real socket is not simulated: use socket.socket or asyncio",
     **dict.fromkeys(("subprocess.Popen", "os.system", "os.exec", "os.posix_spawn"), _PROCESSES),
     **dict.fromkeys(("os.fork", "os.forkpty"), _PROCESSES),
+    **dict.fromkeys(("os.kill", "os.killpg", "signal.pthread_kill"), _SIGNALS),
+    **dict.fromkeys(("socket.getaddrinfo", "socket.gethostbyname"), _NAMES),
 }
 """Python's audit events that end a seed, each with what to do instead."""
 _DATABASE = "keep the table in sqlite3, or in a dict of the scenario"
@@ -63,6 +68,8 @@ def install() -> None:
         setattr(ssl.SSLContext, name, _refusing("TLS is not simulated: use http://, and no `ca`"))
     for name in ("start_new", "start_new_thread", "start_joinable_thread"):
         setattr(_thread, name, _refusing("a real thread is not simulated: use threading.Thread"))
+    for name in ("alarm", "setitimer"):
+        setattr(signal, name, _refusing("alarms are not simulated: use timeouts, or a thread"))
     sys.meta_path.insert(0, _Refuser)
 
 

@@ -108,16 +108,30 @@ def send_signal(process: Process, number: int) -> bool:
     return True
 
 
+def _kill(pid: int, number: int) -> None:
+    """Signal the running process; the real `os.kill` would hit whoever really has its id."""
+    process = kernel.process
+    if pid != process.pid or process is kernel.outside:
+        kernel.refuse("signals to other processes are not simulated: the faults kill programs")
+    handler = signal.getsignal(number)
+    if callable(handler):
+        handler(number, sys._getframe(1))
+        send_signal(process, number)
+    elif number and handler != signal.SIG_IGN:
+        process.exit(-number)
+
+
 def install() -> None:
     sys.stdin, sys.stdout, sys.stderr = io.StringIO(), Output(), Output()
     logging.Logger.handlers = property(_handlers_of, _set_handlers)  # type: ignore[assignment]
     logging.root.setLevel(logging.INFO)
     vars(logging).update(shutdown=_close_handlers)
     vars(atexit).update(register=_at_exit)
-    vars(os).update(_exit=lambda status: kernel.process.exit(status))
+    vars(os).update(_exit=lambda status: kernel.process.exit(status), kill=_kill)
     vars(signal).update(
         signal=lambda number, handler: _exchange(("signal", number), signal.SIG_DFL, handler),
         getsignal=lambda number: kernel.process.own.get(("signal", number), signal.SIG_DFL),
         set_wakeup_fd=lambda descriptor, **_: _exchange("wakeup", -1, descriptor),
+        raise_signal=lambda number: _kill(kernel.process.pid, number),
         siginterrupt=lambda number, flag: None,
     )

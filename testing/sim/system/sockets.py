@@ -278,6 +278,7 @@ def install() -> None:
         socketpair=socketpair,
         getaddrinfo=getaddrinfo,
         gethostbyname=address_of,
+        gethostbyname_ex=lambda host: (host, [], [address_of(host)]),
         gethostname=lambda: kernel.process.machine.name,
         gethostbyaddr=lambda host: (host, [], [LOCALHOST]),
         getnameinfo=lambda address, flags: (address[0], str(address[1])),

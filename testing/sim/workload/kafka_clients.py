@@ -192,7 +192,12 @@ class EpochReader(Reader):
 
     def run(self) -> None:
         consumer = kafka.KafkaConsumer(
-            EVENTS, **_settings(self._ledger), **MEMBER, group_id=self._group
+            EVENTS,
+            **_settings(self._ledger),
+            **MEMBER,
+            group_id=self._group,
+            api_version=(2, 7),  # before topic ids: it drops the leader epoch when an id changes
+            bootstrap_timeout_ms=2000,  # it spends all of this on one node that is silent
         )
         for record in consumer:
             self.got(record.offset, record.value, 0)
