@@ -159,7 +159,7 @@ class Merge:
     async def _read_below(self, stream: Stream, end: int, size: int) -> list[Batch]:
         """Return about `size` bytes of batches that reach up to offset `end`."""
         offsets = stream.next_offset - stream.log_start_offset
-        count = size * offsets // max(1, stream.segments.size_bytes)
+        count = size * offsets // max(1, stream.size_bytes)
         while True:
             start = min(max(end - count, stream.log_start_offset), end - 1)
             batches = await self._read(stream, start, 2 * size)
