@@ -152,7 +152,7 @@ def sim(
 
 
 def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
-    for library in ("greenlet",) if app else ("greenlet", "aiokafka", "kafka"):
+    for library in ("greenlet",) if app else ("greenlet", "aiokafka"):
         if find_spec(library) is None:
             raise click.UsageError(f"this needs {library}: install the package with its extra sim")
     try:

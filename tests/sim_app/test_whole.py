@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
-from cute_logger.testing.sim.plan import USUAL_FAULTS, Verdict
+from cute_logger.testing.sim.plan import USUAL_FAULTS, Outcome, Verdict
 from support.command import cute_here
 from support.extent import beyond_sample, extent, sampled
 from support.mutations import front_ends
@@ -61,10 +62,14 @@ def test_a_node_that_is_cut_off_denies_no_token_and_no_workers_stream() -> None:
 @pytest.mark.parametrize("name", sampled(front_ends.BUGS, ["events resume at Last-Event-ID"]))
 @pytest.mark.timeout(1800)
 def test_the_simulator_notices_that(name: str, tmp_path: Path) -> None:
-    scenario = tmp_path / "sim_bug.py"
-    loading = f"runpy.run_path({front_ends.__file__!r})"
-    scenario.write_text(f"import runpy\nsimulate = {loading}['with_bug']({name!r})\n")
-    last = play(scenario, range(SEEDS), front_ends.BUGS[name].faults.split() or USUAL_FAULTS)[-1]
+    def played(function: str, seeds: Iterable[int]) -> list[Outcome]:
+        scenario = tmp_path / f"sim_{function}.py"
+        loading = f"runpy.run_path({front_ends.__file__!r})"
+        scenario.write_text(f"import runpy\nsimulate = {loading}[{function!r}]({name!r})\n")
+        return play(scenario, seeds, front_ends.BUGS[name].faults.split() or USUAL_FAULTS)
+
+    last = played("with_bug", range(SEEDS))[-1]
     print(f"noticed in seed {last.seed}: {last.reason}")  # noqa: T201  # for `pytest -s`
     assert last.verdict is Verdict.FAIL, last.reason
     assert "Traceback" not in last.reason, "the bug was to be silent"
+    assert_pass(played("without_bug", [last.seed]))

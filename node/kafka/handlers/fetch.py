@@ -99,7 +99,10 @@ class _Reading:
     async def _read(self, answer: Values, stream: str, partition: Values) -> None:
         self._call.broker.check_leading()  # a follower does not know how far it is behind
         found = self._reads.find(stream)
-        if found.epochs.is_former(partition["leader_epoch"]):
+        epochs, term = found.epochs, self._context.live_replica().status.term
+        last, offset = partition["fetched_epoch"], partition["offset"]
+        is_astray = last >= 0 and epochs.is_foreign(last, offset, term, found.log_start_offset)
+        if is_astray or epochs.is_former(partition["leader_epoch"]):
             # The client then learns the current epoch, and checks its position.
             raise Refusal(FENCED_LEADER_EPOCH, f"{stream} was made anew, or restored")
         room = min(BYTES_MAX, self._call.fields["bytes_max"]) - self._call.held_bytes

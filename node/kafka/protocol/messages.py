@@ -45,7 +45,7 @@ _TABLE: Final = """
 > replica int32, wait_ms int32, bytes_min int32, bytes_max int32, isolation int8, session int32 7+,
   session_epoch int32 7+ =-1,
   topics [name text 0-12, id uuid 13+, partitions [index int32, leader_epoch int32 9+ =-1,
-    offset int64, fetched_epoch int32 12+, log_start_offset int64 5+, bytes_max int32]],
+    offset int64, fetched_epoch int32 12+ =-1, log_start_offset int64 5+, bytes_max int32]],
   forgotten [name text 0-12, id uuid 13+, partitions [int32]] 7+, rack text 11+
 < throttle_ms int32 =0, error int16 7+ =0, session int32 7+ =0,
   topics [name text 0-12, id uuid 13+, partitions [index int32, error int16 =0,

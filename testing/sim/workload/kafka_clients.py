@@ -1,4 +1,4 @@
-"""Writers and readers that use Kafka's protocol: aiokafka, and kafka-python for leader epochs."""
+"""Writers and readers that use aiokafka."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import random
 from contextlib import suppress
 from typing import Any, Final
 
-import kafka
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, ConsumerRebalanceListener, TopicPartition
 from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import KafkaError, OutOfOrderSequenceNumber
@@ -19,17 +18,9 @@ from .ledger import EVENTS, Ledger, Reader, values_of
 
 COPIES: Final = "copies-by-kafka"
 PARTITION: Final = TopicPartition(EVENTS, 0)
-MEMBER: Final = {
-    "auto_offset_reset": "earliest",
-    "enable_auto_commit": False,
-    "session_timeout_ms": 6000,
-    "heartbeat_interval_ms": 1000,
-}
-"""Settings of a group's member: one that is dead or hangs is soon thrown out."""
 STRAGGLE_S: Final = 0.3
 
-for library in ("aiokafka", "kafka"):
-    logging.getLogger(library).setLevel(logging.CRITICAL)  # they report every retry
+logging.getLogger("aiokafka").setLevel(logging.CRITICAL)  # it reports every retry
 
 
 def _settings(ledger: Ledger) -> dict[str, Any]:
@@ -104,7 +95,13 @@ class _Members(Reader):
 
     def _consumer(self, handover: _Handover) -> AIOKafkaConsumer:
         consumer = AIOKafkaConsumer(
-            **_settings(self._ledger), **MEMBER, group_id=self._name, rebalance_timeout_ms=6000
+            **_settings(self._ledger),
+            group_id=self._name,
+            auto_offset_reset="earliest",
+            enable_auto_commit=False,
+            session_timeout_ms=6000,
+            rebalance_timeout_ms=6000,
+            heartbeat_interval_ms=1000,
         )
         consumer.subscribe([EVENTS], listener=handover)
         return consumer
@@ -174,42 +171,3 @@ class KafkaCopiers(_Members):
     async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
         copies = await values_of(log, COPIES)
         assert copies == values, f"the copies by Kafka's protocol are {copies}, of {values}"
-
-
-class EpochReader(Reader):
-    """A consumer that knows leader epochs, and so runs on when the cluster is replaced."""
-
-    copies = 1
-
-    def __init__(self, ledger: Ledger, name: str) -> None:
-        super().__init__(ledger, name)
-        self._group = random.choice((name, None))  # without one, only the client has the position
-        self._epochs: dict[bytes, int] = {}
-
-    @property
-    def outlives_cluster(self) -> bool:  # type: ignore[override]
-        return not self._ledger.are_epochs_ahead
-
-    def run(self) -> None:
-        consumer = kafka.KafkaConsumer(
-            EVENTS,
-            **_settings(self._ledger),
-            **MEMBER,
-            group_id=self._group,
-            api_version=(2, 7),  # before topic ids: it drops the leader epoch when an id changes
-            bootstrap_timeout_ms=2000,  # it spends all of this on one node that is silent
-        )
-        for record in consumer:
-            self.got(record.offset, record.value, 0)
-            if self._ledger.current([record.value]):
-                known = self._epochs.setdefault(record.value, record.leader_epoch)
-                assert known == record.leader_epoch, f"the epoch of {record.value!r} has changed"
-            if self._group is not None:
-                with suppress(kafka.errors.KafkaError):
-                    consumer.commit()
-
-    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
-        await super().check(log, values)
-        current = self._ledger.current(values)
-        epochs = [self._epochs[value] for value in values if value in current]
-        assert epochs == sorted(epochs), f"leader epochs go back: {epochs}"

@@ -11,8 +11,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-import aiokafka.errors
-import kafka.errors
+from aiokafka.errors import KafkaError
 
 # A scenario is loaded as a file, where relative imports do not work.
 from cute_logger.client.async_client import AsyncClient
@@ -22,6 +21,7 @@ from cute_logger.testing.sim.plan import FAULTS, USUAL_FAULTS
 from cute_logger.testing.sim.programs import call
 from cute_logger.testing.sim.scenario import Sim
 from cute_logger.testing.sim.workload import http_clients, kafka_clients, python_clients
+from cute_logger.testing.sim.workload.epoch_reader import EpochReader
 from cute_logger.testing.sim.workload.ledger import EVENTS, Ledger, Reader
 
 WRITERS: Final = {
@@ -40,7 +40,7 @@ READERS: Final[dict[str, type[Reader]]] = {
     "browser": http_clients.Browser,
     "member": kafka_clients.KafkaGroup,
     "kafka-copy": kafka_clients.KafkaCopiers,
-    "epochs": kafka_clients.EpochReader,
+    "epochs": EpochReader,
 }
 KINDS: Final = 2
 """Kinds of writers, and of readers, in one seed."""
@@ -53,9 +53,8 @@ LOOK_S: Final = 0.05
 EPOCH_ZERO_S: Final = 1_735_689_600
 """2025-01-01, from which a new stream's leader epoch counts the seconds."""
 EXPLAINED: Final = (
-    *(AssertionError, LeaseLost, OutcomeUnknown),
+    *(AssertionError, KafkaError, LeaseLost, OutcomeUnknown),
     UnknownStream,  # a local read at a node that was cut off before the stream was created
-    *(aiokafka.errors.KafkaError, kafka.errors.KafkaError),
 )
 """Errors that a client raises as they are; after all but the first it is started again."""
 

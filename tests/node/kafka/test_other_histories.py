@@ -174,3 +174,22 @@ async def test_each_answer_has_the_same_epochs(node: Any) -> None:
             )
         errors = [(await read(end, epoch))["error"] for epoch in (first - 1, first, now)]
         assert errors == [FENCED_LEADER_EPOCH, 0, 0]
+
+
+async def test_a_fetch_behind_another_topics_record_is_refused(node: Any) -> None:
+    """kafka-python names its last record's epoch, and leaves the comparison to the broker."""
+
+    async def read(end: Any, offset: int, fetched_epoch: int) -> dict[str, Any]:
+        place = {"leader_epoch": -1, "offset": offset, "fetched_epoch": fetched_epoch}
+        whole = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
+        topics = of("orders", **place, log_start_offset=-1, bytes_max=1000)
+        rest = {"session": 0, "session_epoch": -1, "forgotten": [], "rack": ""}
+        return one((await end.ask("Fetch", 12, **whole, topics=topics, **rest))["topics"])
+
+    await node.create("orders")
+    await node.append("orders", "a", "b")
+    async with kafka(node.config.http) as end:
+        own = int.from_bytes((await read(end, 0, -1))["records"][12:16], "big")
+        places = (1, own - 1), (0, own - 1), (1, own), (1, -1), (1, 0)
+        errors = [(await read(end, *place))["error"] for place in places]
+        assert errors == [FENCED_LEADER_EPOCH, 0, 0, 0, 0]

@@ -104,6 +104,13 @@ BUGS = {
         "producer epochs",
         "restore",
     ),
+    "a Fetch's last fetched epoch is ignored": Bug(
+        "node.kafka.handlers.fetch:_Reading._read",
+        "last >= 0",
+        "False",
+        "producer epochs",
+        "restore",
+    ),
     "a new leader knows no members of Kafka's groups": Bug(
         "replication.calls.rosters:Rosters.are_kept.fget", ">= 6", "< 0", "appender member"
     ),
@@ -138,8 +145,6 @@ BUGS = {
 
 def with_bug(name: str) -> Any:
     """Put the bug in, and return the scenario; called in the simulator's process."""
-    from cute_logger.testing.sim.workload import whole
-
     bug = BUGS[name]
     function = inspect.unwrap(pkgutil.resolve_name(f"cute_logger.{bug.function}"))
     source = textwrap.dedent(inspect.getsource(function))
@@ -148,5 +153,12 @@ def with_bug(name: str) -> Any:
     made = dict(function.__globals__)
     exec(f"from __future__ import annotations\n{source.replace(bug.right, bug.wrong)}", made)
     function.__code__ = made[function.__name__].__code__
-    whole.drawn = lambda names: [each for each in names if each in bug.clients.split()]
+    return without_bug(name)
+
+
+def without_bug(name: str) -> Any:
+    """Return the scenario with the bug's clients."""
+    from cute_logger.testing.sim.workload import whole
+
+    whole.drawn = lambda names: [each for each in names if each in BUGS[name].clients.split()]
     return whole.simulate

@@ -1,0 +1,145 @@
+"""A Kafka consumer that follows leader epochs (KIP-320), as the Java client and librdkafka do.
+
+It is written by hand, because aiokafka knows no epochs and kafka-python forgets its own.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, TypeAlias
+
+from aiokafka.record.default_records import DefaultRecordBatch
+
+from ....client.async_client import AsyncClient
+from ....node.kafka.broker import address_in
+from ....node.kafka.protocol.envelope import answer_of, bytes_of
+from ....node.kafka.protocol.errors import FENCED_LEADER_EPOCH, OFFSET_OUT_OF_RANGE
+from ....node.kafka.protocol.fields import Values
+from ....node.kafka.protocol.messages import MESSAGES
+from .ledger import EVENTS, Ledger, Reader
+
+Ask: TypeAlias = Callable[..., Awaitable[Values]]
+
+ANSWER_S: Final = 3.0
+RETRY_S: Final = 0.1
+FETCH: Final = {
+    "replica": -1,
+    "wait_ms": 1000,
+    "bytes_min": 1,
+    "bytes_max": 1 << 20,
+    "isolation": 0,
+    "session": 0,
+    "forgotten": [],
+    "rack": "",
+}
+_BY_NAME: Final = {message.name: message for message in MESSAGES.values()}
+
+
+class EpochReader(Reader):
+    """A consumer that runs on when the cluster is replaced, and must skip nothing."""
+
+    copies = 1
+
+    def __init__(self, ledger: Ledger, name: str) -> None:
+        super().__init__(ledger, name)
+        self._compares = random.random() < 0.5
+        """True if it compares epochs itself; else it leaves that to the node, in each Fetch."""
+        self._epochs: dict[bytes | None, int] = {}
+        self._offset, self._epoch = 0, -1
+        """The next offset, and the epoch of the record before it."""
+
+    @property
+    def outlives_cluster(self) -> bool:  # type: ignore[override]
+        return not self._ledger.are_epochs_ahead
+
+    async def run(self) -> None:
+        self._offset, self._epoch = 0, -1
+        while True:
+            with suppress(OSError, EOFError):
+                async with _connected(self._ledger) as ask:
+                    await self._follow(ask)
+            await asyncio.sleep(RETRY_S)
+
+    async def _follow(self, ask: Ask) -> None:
+        """Read from one node until it refuses."""
+        (topic,) = (await ask("Metadata", 7, topics=[{"name": EVENTS}], may_create=False))["topics"]
+        if topic["error"]:
+            return
+        current = topic["partitions"][0]["leader_epoch"]
+        if self._compares and current > self._epoch >= 0 and not await self._validate(ask):
+            return
+        while True:
+            epochs = {"leader_epoch": current} if self._compares else {"fetched_epoch": self._epoch}
+            topics = _topics(**epochs, offset=self._offset, log_start_offset=-1, bytes_max=1 << 20)
+            told = _only(await ask("Fetch", 12, **FETCH, topics=topics))
+            if told["error"] == FENCED_LEADER_EPOCH and not self._compares:
+                await self._validate(ask)
+            elif told["error"] == OFFSET_OUT_OF_RANGE:
+                self._go_back(0, -1)
+            if told["error"]:
+                return
+            self._take(bytes(told["records"]))
+
+    async def _validate(self, ask: Ask) -> bool:
+        """Go back to where the last record's epoch ended; return whether the node said so."""
+        topics = _topics(leader_epoch=self._epoch)
+        told = _only(await ask("OffsetForLeaderEpoch", 4, replica=-1, topics=topics))
+        if not told["error"] and told["offset"] < self._offset:
+            self._go_back(max(0, told["offset"]), told["leader_epoch"])
+        return not told["error"]
+
+    def _go_back(self, offset: int, epoch: int) -> None:
+        assert self._ledger.is_replaced, f"it is sent back from offset {self._offset} to {offset}"
+        self._offset, self._epoch = offset, epoch
+
+    def _take(self, batches: bytes) -> None:
+        while batches:
+            size, epoch = 12 + int.from_bytes(batches[8:12]), int.from_bytes(batches[12:16])
+            for record in DefaultRecordBatch(batches[:size]):
+                if record.offset >= self._offset:
+                    self.got(record.offset, record.value, self._offset)
+                    self._offset, self._epoch = record.offset + 1, epoch
+                    if self._ledger.current([record.value]):
+                        known = self._epochs.setdefault(record.value, epoch)
+                        assert known == epoch, f"{record.value!r} has epochs {known} and {epoch}"
+            batches = batches[size:]
+
+    async def check(self, log: AsyncClient, values: list[bytes | None]) -> None:
+        await super().check(log, values)
+        current = self._ledger.current(values)
+        epochs = [self._epochs[value] for value in values if value in current]
+        assert epochs == sorted(epochs), f"leader epochs go back: {epochs}"
+
+
+@asynccontextmanager
+async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
+    """Yield a function that asks some node. Raises OSError, also for a timeout; EOFError."""
+
+    async def ask(name: str, version: int, **fields: Any) -> Values:
+        writer.write(b"".join(bytes_of(_BY_NAME[name], version, "epochs", fields)))
+        async with asyncio.timeout(ANSWER_S):
+            data = await reader.readexactly(int.from_bytes(await reader.readexactly(4)))
+        return answer_of(_BY_NAME[name], version, data)
+
+    async with asyncio.timeout(ANSWER_S):
+        reader, writer = await asyncio.open_connection(*address_in(random.choice(ledger.urls)))
+    try:
+        if ledger.token is not None:
+            await ask("SaslHandshake", 1, mechanism="PLAIN")
+            told = await ask("SaslAuthenticate", 1, data=f"\0clients\0{ledger.token}".encode())
+            assert not told["error"], told["message"]
+        yield ask
+    finally:
+        writer.close()
+
+
+def _topics(**partition: int) -> list[Values]:
+    return [{"name": EVENTS, "partitions": [{"index": 0, **partition}]}]
+
+
+def _only(answer: Values) -> Values:
+    partition: Values = answer["topics"][0]["partitions"][0]
+    return partition
