@@ -161,7 +161,7 @@ class StateMachine(SideWork):
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
         batch = build_batch(
             command.body,
-            count=0 if stream.is_link_due else command.count,
+            count=0 if stream.links and stream.is_link_due else command.count,
             span=command.count,
             base_offset=stream.next_offset,
             timestamp=timestamp,
@@ -177,10 +177,8 @@ class StateMachine(SideWork):
         )
         if self.feature_level >= 6:
             stream.epochs = stream.epochs.written(term, batch.base_offset)
-        begins_segment = stream.add(batch, at)
-        if self.feature_level >= 6:
-            stream.segments.appended_at(index)
             self.batch_number += 1
+        begins_segment = stream.add(batch, at, index if self.feature_level >= 6 else 0)
         if begins_segment:
             self._drop(stream)
         self.recent.add(stream.id, batch)
@@ -321,6 +319,7 @@ class StateMachine(SideWork):
             self._begin_log_time(command.timestamp)
         if self.feature_level < 6 <= command.level:
             self._raise_streams(command.timestamp)
+            self.batch_number = 1  # behind this entry's batches from below the level
             self.bound_indexes(index)
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level

@@ -188,8 +188,18 @@ class Indexed:
         except OffsetOutOfRange as error:
             raise OffsetTrimmed("trimmed") from error
 
+    @property
+    def swaps(self) -> int:
+        return self.applied.machine.recent.swaps
+
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        return self.applied.machine.recent.read(stream.id, offset, bytes_max) or []
+
     async def run(self, job: Callable[[], T]) -> T:
         return job()
+
+    async def run_together(self, job: Callable[[], T]) -> T:
+        return await self.run(job)
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         return self.files.read(stream.id, offset, 1)

@@ -129,7 +129,7 @@ async def _connected(ledger: Ledger) -> AsyncIterator[Ask]:
     try:
         if ledger.token is not None:
             await ask("SaslHandshake", 1, mechanism="PLAIN")
-            told = await ask("SaslAuthenticate", 1, data=f"\0clients\0{ledger.token}".encode())
+            told = await ask("SaslAuthenticate", 1, data=[f"\0clients\0{ledger.token}".encode()])
             assert not told["error"], told["message"]
         yield ask
     finally:

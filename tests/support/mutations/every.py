@@ -13,6 +13,8 @@ from support.mutations import (  # noqa: F401
     links,
     log,
     members,
+    order,
+    queries,
     restores,
     snapshots,
     versions,
