@@ -86,13 +86,15 @@ def browse(host, port, seen):
 
 def simulate(sim):
     seen = set()
-    sim.program("shop", "recipe0.py", crashes=False)
-    sim.program("outbox", "recipe1.py")
-    sim.program("customers", "recipe2.py")
-    sim.program("fastapi", "-m", "uvicorn", "recipe4:app", "--host", "0.0.0.0")
-    sim.program("aiohttp", "recipe5.py")
-    sim.program("audit", "recipe6.py")
-    sim.program("traces", "recipe7.py")
+    sim.program("shop", "from_a_database_into_a_stream_0.py", crashes=False)
+    sim.program("outbox", "from_a_database_into_a_stream_1.py")
+    sim.program("customers", "from_a_stream_into_sqlite_0.py")
+    app = "live_updates_for_browsers_with_fastapi_0:app"
+    sim.program("fastapi", "-m", "uvicorn", app, "--host", "0.0.0.0")
+    sim.program("aiohttp", "live_updates_for_browsers_with_aiohttp_0.py")
+    sim.program("names", "unique_user_names_0.py")
+    sim.program("audit", "an_audit_trail_0.py")
+    sim.program("traces", "continue_a_trace_in_the_consumer_0.py")
     sim.run("browser1", browse, "fastapi", 8000, seen)
     sim.run("browser2", browse, "aiohttp", 8080, seen)
     sim.eventually(lambda: len(seen) == 2)
@@ -110,10 +112,13 @@ def simulate(sim):
 
 @pytest.mark.beyond_sample
 def test_the_recipes_run_unchanged(tmp_path: Path) -> None:
-    for number, recipe in enumerate(blocks((DOCS / "recipes.md").read_text(), "python")):
-        (tmp_path / f"recipe{number}.py").write_text(recipe)
+    for section in (DOCS / "recipes.md").read_text().split("\n## "):
+        title = re.sub(r"\W+", "_", section.partition("\n")[0].lower())
+        for number, recipe in enumerate(blocks(section, "python")):
+            (tmp_path / f"{title}_{number}.py").write_text(recipe)
     (tmp_path / "sim_recipes.py").write_text(RECIPES)
     outcomes = play(tmp_path / "sim_recipes.py", range(3))
     assert_pass(outcomes)
+    assert any(line.startswith("4711 ") for line in said(outcomes[0], "names"))
     assert any("refund" in line for line in said(outcomes[0], "audit"))
     assert any(line.startswith("a mail about") for line in said(outcomes[0], "traces"))

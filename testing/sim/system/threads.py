@@ -144,7 +144,7 @@ class _Hooks(NamedTuple):
 _hooks: Final[dict[int, _Hooks]] = {}
 """Hooks by thread id."""
 _finalizers: Final[dict[int, Any]] = {}
-"""By a generator's id, the finalizer of the thread that began it."""
+"""The finalizer of the thread that began each generator, by the generator's id."""
 
 
 def _get_hooks() -> _Hooks:
