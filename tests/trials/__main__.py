@@ -54,6 +54,7 @@ LOADS = {
     "neighbour": Load("loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
     "far-learner": Load("loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
     "second-site": Load("drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
+    "simulation": Load("loads.simulation", "--seeds 2 --again 1 --only shop"),
     "kafka-clients": Load("kafka.clients", "--kills 1 --only aiokafka"),
     "kafka-speed": Load("kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
     "kafka-transactions": Load("kafka.transactions", "--rounds 1 --megabytes 6 --small 5"),
