@@ -150,8 +150,8 @@ class Simulation:
             yield Copier(world, Random(f"copier {seed}"), self._history)
         if world.mode.has_indexes:
             yield IndexUser(world, Random(f"indexes {seed}"))
-            for number in range(world.mode.deciders):
-                yield Decider(world, Random(f"decider {number} {seed}"), number)
+            numbers = range(world.mode.deciders)
+            yield from (Decider(world, Random(f"decider {n} {seed}"), n) for n in numbers)
         if world.mode.has_operator:
             yield Operator(world, Random(f"operator {seed}"))
             yield Remaker(world, Random(f"remaker {seed}"))
