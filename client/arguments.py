@@ -30,13 +30,12 @@ def checked_patterns(streams: object) -> str:
 
 
 def checked_position(name: object) -> str:
-    """Return the name of a group's position: a stream's, or `@` and patterns for their order."""
+    """Return the name of a group's position: a stream's, or `@` and sorted patterns."""
     if not (isinstance(name, str) and name.startswith("@")):
         return checked_stream(name)
     if len(name) > 1000:
         raise ValueError("streams: a group takes patterns of less than 1,000 characters")
-    checked_patterns(name[1:])
-    return name
+    return f"@{checked_patterns(name[1:])}"
 
 
 def checked_group(name: object) -> str:

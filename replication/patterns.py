@@ -1,7 +1,8 @@
 """Patterns that choose streams, such as `orders-*,stock`.
 
 `*` stands for any characters. A stream's partitions go with it, unless a pattern names partitions
-itself (`orders@2`). The system's streams are chosen only by a pattern that begins with `_`.
+itself: `orders@2`, and `orders@0` for the first. The system's streams are chosen only by a pattern
+that begins with `_`.
 
 A group's position in the one order of some streams is kept under their patterns with `@` in front,
 `@orders-*,stock`, which is the name of no stream.
@@ -14,7 +15,7 @@ import re
 from functools import lru_cache
 from typing import Final
 
-from .partitions import whole_of
+from .partitions import split_partition
 
 ORDER_MARK: Final = "@"
 
@@ -27,17 +28,17 @@ class Patterns:
         self.names = frozenset(each for each in given if "*" not in each)
         """The patterns that are plain names."""
         wild = [
-            ("" if each.startswith("_") else "(?!_)") + fnmatch.translate(each)
+            ("" if each.startswith("_") else "(?!_)")
+            + fnmatch.translate(each if "@" in each else f"{each}@*")
             for each in given
             if "*" in each
         ]
         self._wild = re.compile("|".join(wild) or "(?!)")
 
     def match(self, name: str) -> bool:
-        return self._match(name) or ("@" in name and self._match(whole_of(name)))
-
-    def _match(self, name: str) -> bool:
-        return name in self.names or self._wild.match(name) is not None
+        whole, number = split_partition(name)
+        partition = f"{whole}@{number}"
+        return whole in self.names or partition in self.names or bool(self._wild.match(partition))
 
 
 patterns_of = lru_cache(64)(Patterns)

@@ -177,7 +177,7 @@ class LogCalls(GroupCalls):
         patterns it begins anew. `member` is as in `consume`, the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
-        checked_position(f"@{patterns}")
+        position = checked_position(f"@{patterns}")
         options = _following(patterns, 0, key, headers, None)
         LogPages(self._log_page, options, on_gap)  # checks the arguments
 
@@ -186,7 +186,7 @@ class LogCalls(GroupCalls):
             return LogPages(self._log_page, first, on_gap, began)
 
         leave_node = self._caller.leave_node
-        return LogConsumer(self, begin, leave_node, checked_group(group), patterns, member)
+        return LogConsumer(self, begin, leave_node, checked_group(group), position, member)
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
         session, wait_s = self._caller.session, options.wait_ms / 1000

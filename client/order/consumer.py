@@ -39,17 +39,18 @@ class LogConsumer(Consumer):
         begin: Callable[[Lease, int, str | None], LogPages],
         leave_node: Callable[[], None],
         group: str,
-        patterns: str,
+        position: str,
         member: str | None,
     ) -> None:
-        """`begin` takes the lease, `began` and `within`."""
+        """Consume under the name `position`. `begin` makes the reader from the lease, and from the
+        `began` and `within` in its metadata."""
 
         def follow(lease: Lease) -> AsyncGenerator[LogPage, None]:
             noted = _METADATA.fullmatch(lease.metadata)
             self._reader = begin(lease, int(noted[1]), noted[2]) if noted else begin(lease, 0, None)
             return self._reader.for_ever(leave_node)
 
-        super().__init__(log, follow, group, f"@{patterns}", member)
+        super().__init__(log, follow, group, position, member)
         self._idle_since = monotonic()
 
     def _receive(self, page: Any) -> None:

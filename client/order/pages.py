@@ -32,7 +32,7 @@ class LogPages:
         self._read = read
         self._options = options
         self._on_gap = on_gap
-        self._told: list[LogGap] = []
+        self._told: set[LogGap] = set()
 
     async def to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield the pages of the range as it is when the first is read. Raises Gap."""
@@ -71,7 +71,7 @@ class LogPages:
         gaps = [gap for gap in page.gaps if gap.at > self.began and gap not in self._told]
         if gaps and self._on_gap == "raise":
             raise _as_error(gaps, options.after)
-        self._told = page.gaps
+        self._told = set(page.gaps)
         self._options = options.behind(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
 
@@ -82,7 +82,7 @@ def _as_error(gaps: list[LogGap], after: int) -> Gap:
         "trim": f"stream {gap.stream} was trimmed",
         "deleted": f"stream {gap.stream} was deleted",
     }.get(gap.why, "streams were deleted whose names are not known any more")
-    more = f"; so it is with {len(gaps) - 1} more" if len(gaps) > 1 else ""
+    more = f"; there are {len(gaps)} gaps in all" if len(gaps) > 1 else ""
     detail = f"{what}, with records up to entry {gap.through}, and the reader is at {after}{more}"
     facts = {"stream": gap.stream, "why": gap.why, "gaps": gaps}
     return Gap(after + 1, gap.through + 1, facts=facts, detail=detail)

@@ -81,12 +81,12 @@ class Merge:
     ) -> None:
         """Begin at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
 
-        `at_hand` is that of the upward merge before, if this one goes on there.
+        `at_hand` has the batches that the page before has read ahead, by stream id.
         """
         self.held_bytes = 0
         """Size of the batches that wait for their turn."""
         self.swaps = 0
-        """For the maker: `Recent.swaps` from before the first read."""
+        """`Recent.swaps` from before the first read; `Order` sets it."""
         self._read = read
         self._sign = -1 if is_down else 1
         self._last = self._sign * last_index
@@ -161,7 +161,13 @@ class Merge:
             if not self._has_more(source):
                 heappop(heap)
             return
-        heapreplace(heap, ((sign * head.index, sign * head.number, sign * head.stream.id), source))
+        key, reached = (sign * head.index, sign * head.number, sign * head.stream.id), heap[0][0]
+        if key[:2] < reached[:2]:
+            # Offsets that compaction has emptied since the spot was found. They go with the record
+            # above them now, which a merge downwards has passed: give them out at once.
+            index, number, _ = key = reached
+            source.head = msgspec.structs.replace(head, index=sign * index, number=sign * number)
+        heapreplace(heap, (key, source))
         if self.held_bytes > HELD_BYTES_MAX and heap[0][1] is not source:
             self._release(source)
 

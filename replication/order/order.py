@@ -217,32 +217,35 @@ class Order:
 
     # ---- gaps
 
-    async def gaps(self, patterns: Patterns, after: int) -> list[LogGap]:
-        """Return what the matching streams have lost of their records behind entry `after`.
+    async def gaps(self, patterns: Patterns, after: int, until: int) -> list[LogGap]:
+        """Return the removals from the matching streams that reach into the entries
+        `(after, until]`.
 
         Raises Overtaken, Unreadable.
         """
         machine = self._machine
         removals = machine.removals
         found = [
-            self._gap(each, "deleted")
+            self._gap(each)
             for each in removals.deletions_after(after)
-            if patterns.match(each.name)
+            if each.since <= until and patterns.match(each.name)
         ]
         if (old := removals.forgotten) is not None and old.through > after:
             found.append(LogGap(None, None, old.through, old.at, "forgotten"))
         trims = [
             (stream, trim, stream.log_start_offset)
             for stream in (self.streams(patterns) if removals.trims else ())
-            if (trim := removals.trims.get(stream.id)) is not None and trim.through > after
+            if (trim := removals.trims.get(stream.id)) is not None
+            if trim.through > after and trim.since <= until
         ]
         for stream, trim, start in trims:
             through = await self._trimmed_through(stream, trim, start)
             if through > after:
-                found.append(self._gap(trim, "trim")._replace(through=through))
+                found.append(self._gap(trim)._replace(through=through))
         return sorted(found, key=lambda gap: gap.through)
 
-    def _gap(self, removal: Removal, why: Literal["trim", "deleted"]) -> LogGap:
+    def _gap(self, removal: Removal) -> LogGap:
+        why: Literal["trim", "deleted"] = "deleted" if removal.at == removal.deleted_at else "trim"
         identity = identity_of(self._machine.cluster_id, removal.stream_id)
         return LogGap(removal.name, identity, removal.through, removal.at, why)
 

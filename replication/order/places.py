@@ -58,6 +58,8 @@ def bracket_of(stream: Stream, place: Place, newest: Sequence[Batch], applied: i
     start, end, last = stream.log_start_offset, stream.next_offset, stream.segments.last_index
     if last < place.entry:
         return Bracket(end, end, last, applied + 1)
+    if place <= Place(stream.first_index):
+        return Bracket(start, start, 0, stream.first_index)
     bracket = Bracket(start, end, 0, last)
     at = bisect_left(newest, place[:3], key=lambda batch: (batch.index, batch.number, stream.id))
     for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:

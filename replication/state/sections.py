@@ -96,6 +96,7 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     epochs: Epochs = Epochs()
     links: list[Link] = []
     is_side: bool = False
+    first_index: Number = 0
 
 
 class KeyRows(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -376,20 +377,19 @@ def _stream_row(stream: Stream, runs: list[CompactedRun], *, is_side: bool) -> S
         epochs=stream.epochs,
         links=stream.links.copy(),
         is_side=is_side,
+        first_index=stream.first_index,
     )
 
 
 def _stream(row: StreamRow, cluster_id: str | None) -> Stream:
     stream = Stream(row.id, row.name, row.config, cluster_id)
-    stream.log_start_offset = row.log_start_offset
-    stream.next_offset = row.next_offset
-    stream.last_timestamp = row.last_timestamp
-    stream.chain = row.chain
+    stream.log_start_offset, stream.next_offset = row.log_start_offset, row.next_offset
+    stream.last_timestamp, stream.chain = row.last_timestamp, row.chain
     stream.segments = Segments(row.segments)
     stream.keys.forgotten_until = row.forgotten_until
     stream.cleaned_until = row.cleaned_until
     stream.cleanings = row.cleanings.copy()
-    stream.first_config = row.first_config
+    stream.first_config, stream.first_index = row.first_config, row.first_index
     stream.epochs, stream.links = row.epochs, row.links.copy()
     return stream
 

@@ -59,6 +59,8 @@ class Stream:
         self.log_start_offset = 0
         self.next_offset = 0
         """The high watermark: everything applied is committed."""
+        self.first_index = 0
+        """Raft index of the first append ever; 0 if none, or if it was below feature level 6."""
         self.last_timestamp: int | None = None
         self.chain = CHAIN_START
         self.epochs = Epochs()
@@ -146,6 +148,8 @@ class Stream:
             log_start_offset=self.log_start_offset,
         )
         self.segments.add(batch, at, begins_segment=begins_segment, last_index=last_index)
+        if not self.next_offset:
+            self.first_index = last_index
         self.next_offset = batch.next_offset
         self.last_timestamp = batch.timestamp
         self.chain = batch.digest()

@@ -28,6 +28,7 @@ from support.replicas import kafka_append_of
 from .test_backups import BAR, restored
 
 NAMES = ["o-c", "o-a", "o-b"]
+COMPACTED = {"cleanup.policy": "compact", "segment.bytes": "16KiB", "min.compaction.lag.ms": "1d"}
 
 
 @pytest.fixture
@@ -71,6 +72,16 @@ def places(records: list[Any]) -> list[tuple[int, str, int]]:
 
 def values(records: list[Record]) -> list[str]:
     return [(each.value or b"").decode() for each in records]
+
+
+async def compact(node: Any, log: AsyncClient) -> None:
+    """Compact `o-state`, which was made with `COMPACTED`."""
+    await log.alter_stream("o-state", {"min.compaction.lag.ms": 0})
+    machine = node.replica._engine.machine
+    state = machine.streams["o-state"]
+    await node.until(
+        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.compactions)
+    )
 
 
 async def transactions(log: AsyncClient) -> list[list[str]]:
@@ -232,19 +243,13 @@ async def test_a_deleted_stream_is_a_gap_and_its_successor_another_stream(node, 
 
 
 async def test_compaction_leaves_every_record_in_its_place(node, log):
-    config = {"cleanup.policy": "compact", "segment.bytes": "16KiB"}
-    await log.create_stream("o-state", config | {"min.compaction.lag.ms": "1d"})
+    await log.create_stream("o-state", COMPACTED)
     for number in range(60):
         key = f"k{number}" if number % 3 else "same"
         state = TxAppend("o-state", [Record(b"%d" % number * 200, key.encode())] * (1 + number % 2))
         await log.transact([TxAppend("o-a", "before"), state, TxAppend("o-b", "behind")])
     before = places(await log.read_log("o-*"))
-    await log.alter_stream("o-state", {"min.compaction.lag.ms": 0})
-    machine = node.replica._engine.machine
-    state = machine.streams["o-state"]
-    await node.until(
-        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.compactions)
-    )
+    await compact(node, log)
     kept = {each.offset for each in await log.read("o-state", limit=1000)}
     assert len(kept) < 70
     wanted = [each for each in before if each[1] != "o-state" or each[2] in kept]

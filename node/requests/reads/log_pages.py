@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UnsetType
 
-from ....common.moments import is_time_not_offset, looks_like_seconds, parse_place
+from ....common.moments import looks_like_seconds, parse_place
 from ....common.units import KiB, MiB
 from ....replication.calls.reads import Reads
 from ....replication.errors import OffsetTrimmed, UnknownStream
@@ -112,7 +112,7 @@ async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
         after = max(after, since)
     if isinstance(until, UnsetType):
         until = INTEGER_MAX
-    elif isinstance(until, str) or is_time_not_offset(until, None):
+    elif isinstance(until, str) or query.until_index is None:
         until = await _last_before(context, caller, query, "until", until)
     return Range(after, until, query.place_within)
 
@@ -129,7 +129,9 @@ async def _last_before(
         raise invalid(name, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
     reads, share = context.live_replica().reads, Share()
     last = reads.order.applied_index
-    for stream in streams_of(context, caller, query):
+    for stream in sorted(streams_of(context, caller, query), key=attrgetter("first_index")):
+        if stream.first_index > last:
+            break
         await context.turns.take(share)
         with contextlib.suppress(UnknownStream):
             last = min(last, await _entry_at(reads, stream, ms) - 1)
@@ -167,14 +169,15 @@ async def read_log_page(
         await asyncio.sleep(0)
 
 
-async def gaps_of(context: Context, caller: Caller, query: LogQuery, after: int) -> list[LogGap]:
-    """Return the gaps behind entry `after` in the streams that the caller may read.
+async def gaps_of(context: Context, caller: Caller, query: LogQuery, wanted: Range) -> list[LogGap]:
+    """Return the gaps that reach into `wanted`, in the streams that the caller may read.
 
     Called after the page is read, so that nothing that was removed meanwhile is missed.
     """
     while True:
         with contextlib.suppress(Overtaken):
-            found = await context.live_replica().reads.order.gaps(query.patterns, after)
+            order = context.live_replica().reads.order
+            found = await order.gaps(query.patterns, wanted.after, wanted.until)
             return [gap for gap in found if caller.may("read", stream=gap.stream)]
         await asyncio.sleep(0)
 
@@ -211,7 +214,8 @@ class _Filling:
         size = self._expected_bytes(streams)
         merge = await order.merge(streams, place, last, bytes_max=size, is_down=is_down)
         done = await self._fill(merge, last)
-        if page.within is None and place.entry in range(after + 1, until + 2):
+        # The reader chooses its `within` freely, and all readers share what is remembered.
+        if page.within is None and wanted.within is None:
             order.remember(merge, done, is_down=is_down)
         page.next = done - 1 if is_down else done
         page.has_more = done != last

@@ -10,6 +10,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from ....common.headers import HEADER_LIST, from_stored
+from ....common.moments import is_time_not_offset
 from ....replication.order.places import Place
 from ....replication.patterns import Patterns, patterns_of
 from ....storage.batches.record import StoredRecord
@@ -66,6 +67,12 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     @property
     def patterns(self) -> Patterns:
         return patterns_of(self.streams.replace(", ", ","))
+
+    @property
+    def until_index(self) -> int | None:
+        """`until` if that is a Raft index; None if it is a time, or missing."""
+        until = self.until
+        return until if isinstance(until, int) and not is_time_not_offset(until, None) else None
 
     @property
     def place_within(self) -> Place | None:

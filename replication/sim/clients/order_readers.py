@@ -55,7 +55,7 @@ class OrderReader:
         until = applied if follows else rng.randint(after, applied)
         with suppress(NotReady, Overtaken, Unreadable):
             found, after, until = await self._page(process, after, until, is_down=is_down)
-            gaps = await process.reads.order.gaps(self._patterns, after)
+            gaps = await process.reads.order.gaps(self._patterns, after, until)
             self._check_gaps(node, process, after, gaps)
             await self._check_page(node, process, found, gaps, after, until)
             if follows:

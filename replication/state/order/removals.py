@@ -28,7 +28,12 @@ class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
     through: Number
     """Raft index of the newest of them; after a trim, of the newest record in its segment."""
     at: Number
-    """Raft index of the entry that removed it."""
+    """Raft index of the entry that removed that record."""
+    since: Number = 0
+    """The stream's `first_index`."""
+    deleted_at: Number = 0
+    """Raft index of the stream's deletion, 0 while it exists; behind `at` if trims had emptied it.
+    """
 
 
 _Rows: TypeAlias = tuple[list[Removal], list[Removal], Removal | None]
@@ -53,22 +58,24 @@ class Removals:
         """Note that entry `index` is about to remove the records below offset `before`."""
         row = stream.segments.row_at(before - 1)
         through = stream.segments.last_index if row is None else row.last_index
-        self.trims[stream.id] = Removal(stream.name, stream.id, through, index)
+        self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
 
     def note_deletion(self, stream: Stream, index: int) -> None:
-        trim = self.trims.pop(stream.id, None)
-        through = max(stream.segments.last_index, trim.through if trim is not None else 0)
-        if not through:
+        """Note that entry `index` deletes the stream."""
+        if stream.log_start_offset < stream.next_offset:
+            self.note_trim(stream, stream.next_offset, index)
+        lost = self.trims.pop(stream.id, None)
+        if lost is None:
             return
-        self._deletions.append(Removal(stream.name, stream.id, through, index))
+        self._deletions.append(msgspec.structs.replace(lost, deleted_at=index))
         if len(self._deletions) > DELETIONS_MAX:
             oldest = self._deletions.popleft()
             through = max(oldest.through, self.forgotten.through if self.forgotten else 0)
-            self.forgotten = Removal("", 0, through, oldest.at)
+            self.forgotten = Removal("", 0, through, oldest.deleted_at)
 
     def deletions_after(self, index: int) -> Iterator[Removal]:
         """Yield the deletions of streams with records behind entry `index`, the newest first."""
-        since = takewhile(lambda each: each.at > index, reversed(self._deletions))
+        since = takewhile(lambda each: each.deleted_at > index, reversed(self._deletions))
         return (each for each in since if each.through > index)
 
     def dump(self) -> RemovalRows | None:

@@ -95,7 +95,7 @@ class LogEvents(OpenRead):
                 raise
         else:
             try:
-                await self._send_gaps()
+                await self._send_gaps(wanted)
                 await self._write_all(self._records(page))
             finally:
                 context.answers.give_back(page.held_bytes)
@@ -107,8 +107,8 @@ class LogEvents(OpenRead):
         await self._wait_in_line()
         return False
 
-    async def _send_gaps(self) -> None:
-        gaps = await gaps_of(self._context, self.request.caller, self._query, self.position)
+    async def _send_gaps(self, wanted: Range) -> None:
+        gaps = await gaps_of(self._context, self.request.caller, self._query, wanted)
         told, self._told = self._told, {(gap.id, gap.through) for gap in gaps}
         await self._write_all(
             self._event("gap", LogGap(*gap))
@@ -142,10 +142,10 @@ class LogEvents(OpenRead):
         )
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
-        context, caller = self._context, self.request.caller
-        page = await read_log_page(context, caller, self._query, Range(position, end))
+        context, caller, wanted = self._context, self.request.caller, Range(position, end)
+        page = await read_log_page(context, caller, self._query, wanted)
         context.answers.give_back(page.held_bytes)
         events = b"".join(self._records(page)) if page.within is None else None
-        if events is None or await gaps_of(context, caller, self._query, position):
+        if events is None or await gaps_of(context, caller, self._query, wanted):
             return None
         return events, page.next

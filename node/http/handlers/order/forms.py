@@ -46,7 +46,7 @@ class PackedLogRecord(PackedRecord, frozen=True, gc=False, kw_only=True):
 
 
 class LogGap(msgspec.Struct):
-    """Records behind `after` that were removed."""
+    """Records behind `after` that were removed; some may lie beyond `until`."""
 
     stream: str | None
     """Name of their stream; null if `why` is `forgotten`."""

@@ -11,7 +11,7 @@ from msgspec import UNSET
 from .....replication.errors import NotReady
 from ....requests.admission.turns import PAGE_US
 from ....requests.reads import log_pages
-from ....requests.reads.freshness import before_refusing, check_lag, reach_index
+from ....requests.reads.freshness import LEVEL_TIMEOUT_S, before_refusing, check_lag, reach_index
 from ....requests.reads.log_pages import Range, gaps_of, range_of, read_log_page, streams_of
 from ....requests.reads.log_query import LogQuery
 from ...answers import accepted, answer, deliver, prefers_msgpack
@@ -62,16 +62,18 @@ async def _catch_up(request: Request, query: LogQuery) -> None:
     """Return once this node has every entry that the query names, if the cluster has it."""
     context = request.context
     await reach_level(request, query)
-    status = context.live_replica().status
-    if status.applied_index < query.min_index:
+    reads, within = context.live_replica().reads, query.place_within
+    seen = max(query.min_index, 0 if within is None else within.entry)
+    if reads.order.applied_index < seen:
         with waiting(request):
-            await reach_index(context, query.min_index)
+            await reach_index(context, seen)
     try:
         streams_of(context, request.caller, query)
     except NotReady:
         await before_refusing(context)  # the feature level may have just been raised
-    if isinstance(query.until, int) and status.applied_index < query.until:
-        await before_refusing(context)
+    if reads.order.applied_index < (query.until_index or 0):
+        # The range may end beyond the cluster's log, but not merely beyond this node's copy.
+        await reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
 
 
 async def _page_or_wait(
@@ -85,7 +87,7 @@ async def _page_or_wait(
     while True:
         page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
         try:
-            page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted.after)
+            page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted)
         except BaseException:
             context.answers.give_back(page.held_bytes)
             raise
