@@ -324,6 +324,8 @@ async def test_the_reference_has_every_metric(start_node) -> None:
     of_others = {
         "cute_peer_connected",
         "cute_peer_match_index",
+        "cute_follower_behind_seconds",
+        "cute_follower_behind_bytes",
         "cute_certificate_seconds_left",
         "cute_disk_full_in_seconds",
     }
