@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import secrets
 import zlib
 from collections.abc import Callable, Iterator
@@ -78,3 +79,16 @@ def _stable_hash(node: Peer) -> int:
 @cache
 def _stable_hash_of(node_id: str) -> int:
     return zlib.crc32(node_id.encode())
+
+
+@contextmanager
+def no_collection() -> Iterator[None]:
+    """Collect garbage only once, at the end: a seed is short."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+            gc.collect()

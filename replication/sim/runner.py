@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterator
-from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from random import Random
@@ -35,7 +33,7 @@ from .cluster import Cluster
 from .complaints import heard
 from .faults.faults import Faults
 from .modes import MODES, Mode
-from .patching import patched
+from .patching import no_collection, patched
 from .takeover import Takeover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
@@ -81,7 +79,7 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
         listening = heard(world)
-        with patched(world.monotonic, seed), listening, _no_collection():
+        with patched(world.monotonic, seed), listening, no_collection():
             simulation.run()
         simulation.close()
     return simulation.result()
@@ -387,16 +385,3 @@ def _describe(node: SimNode) -> str:
         f"durable {core.journal.wal.durable_index} commit {core.commit_index()} "
         f"applied {core.applied_index()} synced {core.synced}"
     )
-
-
-@contextmanager
-def _no_collection() -> Iterator[None]:
-    """Collect garbage only once, at the end: a seed is short."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-            gc.collect()
