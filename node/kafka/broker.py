@@ -54,7 +54,7 @@ class Broker:
         self.coordinator = Coordinator(context)
         context.has_members = self.coordinator.has_members
         self.transactions = Transactions(context)
-        self._replicated = ReplicatedTransactions(context)
+        self._replicated = ReplicatedTransactions(context, self.start)
         self._tasks: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()
 

@@ -1,8 +1,11 @@
 """Transactions whose parts are in the replicated state, so that they outlive the leader.
 
-Each part is an entry, and so is the end. The begin is one only behind a commit, for whose repeat
-the next leader would else take this transaction's end. The leader also notes it in memory, to end a
-transaction without parts, and to refuse a part that comes behind the end.
+Each part is an entry, and so is the end. The leader notes the begin in memory, to end a transaction
+without parts, and to refuse a part that comes behind the end.
+
+In the log the first part, or its refusal, begins a transaction. Until then the next leader would
+take its end for a repeat of the commit before, and refuse an abort. So a begin that follows a
+commit gets an entry of its own if no part has come within `BEGIN_S`.
 
 A refusal is an entry before the client hears of it, so that no later leader commits without the
 refused part. If the log does not take that entry, the leader writes it ahead of the commit.
@@ -10,8 +13,9 @@ refused part. If the log does not take that entry, the leader writes it ahead of
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import asyncio
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Final, cast
 
 from ...replication.calls.held import HeldTransactions
@@ -20,6 +24,7 @@ from ...replication.errors import (
     ProducerExpired,
     ProducerFenced,
     Refused,
+    ReplicationError,
     TransactionEnded,
 )
 from ...replication.rosters import Committer
@@ -29,22 +34,32 @@ from ...replication.state.kafka.parts import overtakes
 from ...replication.state.producers import TransactionState
 from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context
+from ..requests.problems import Problem
 from .protocol.errors import REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
+BEGIN_S = 0.02
+"""Time for which a begin waits for the first part; clients linger for 5 ms by default."""
 _BEGUN: Final = object()
+_ABORTING: Final = object()
 _ENDED: Final = object()
 
 
 class ReplicatedTransactions:
     """The methods of `Transactions`, from feature level 6 on; they raise the same errors."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(
+        self, context: Context, start: Callable[[Coroutine[None, None, None]], object]
+    ) -> None:
+        """`start` runs work for which no request waits."""
         self._context = context
+        self._start = start
         self._heard: dict[Holder, object] = {}
-        """Each producer's last step at this leader: `_BEGUN`, `_ENDED`, or the connection on which
-        it was told that its transaction is lost.
+        """Each producer's last step at this leader: `_BEGUN`, `_ABORTING`, `_ENDED`, or the
+        connection on which it was told that its transaction is lost.
         """
+        self._begins: dict[Holder, asyncio.TimerHandle] = {}
+        """The timers of the begins that are not in the log."""
         self._unlogged: dict[Holder, set[Part]] = {}
         """Refused parts that the log may not know of, and that were not sent again."""
         self._term = 0
@@ -63,15 +78,24 @@ class ReplicatedTransactions:
         if self._last_step(holder) is None and len(self._heard) >= PRODUCERS_MAX:
             del self._heard[next(iter(self._heard))]
         self._heard[holder] = step
+        if step is not _BEGUN and holder in self._begins:
+            self._begins.pop(holder).cancel()
+
+    def _is_over(self, holder: Holder) -> bool:
+        return self._last_step(holder) in (_ABORTING, _ENDED)
 
     async def open(
         self, holder: Holder, timeout_s: float, connection: object | None = None
     ) -> None:
         state = self._context.live_replica().producers.state(holder)  # raises if it is fenced
-        if connection is not None and self._last_step(holder) is connection:
+        step = self._last_step(holder)
+        if step is _ABORTING or (connection is not None and step is connection):
             await self.abort(holder, timeout_s)
-        elif state is TransactionState.COMMITTED:
-            await self._held.begin(holder, timeout_s=timeout_s)
+        elif state is TransactionState.COMMITTED and holder not in self._begins:
+            later = asyncio.get_running_loop().call_later
+            self._begins[holder] = later(
+                BEGIN_S, lambda: self._start(self._begin(holder, timeout_s))
+            )
         if self._held.is_lost(holder):
             # A client whose first AddPartitions is refused aborts without a request, and adds
             # again. Behind such an abort the rest of a transaction with parts would be committed
@@ -81,6 +105,14 @@ class ReplicatedTransactions:
                 self._note(holder, _ENDED if had_parts else connection)
                 raise TransactionEnded("its transaction is lost: begin it again")
         self._note(holder, _BEGUN)
+
+    async def _begin(self, holder: Holder, timeout_s: float) -> None:
+        """Log the begin, unless a part or the end has come. If that fails, the first part does."""
+        self._begins.pop(holder, None)
+        with suppress(Problem, ReplicationError):
+            state = self._context.live_replica().producers.state(holder)
+            if state is TransactionState.COMMITTED and self._last_step(holder) is _BEGUN:
+                await self._held.begin(holder, timeout_s=timeout_s)
 
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         with self._parts_of(holder, [(append.stream, sequence)]):
@@ -101,7 +133,7 @@ class ReplicatedTransactions:
     @contextmanager
     def _parts_of(self, holder: Holder, parts: list[Part]) -> Iterator[None]:
         """Refuse a part that comes late; in a failed transaction, with the error that failed it."""
-        if self._last_step(holder) is _ENDED:
+        if self._is_over(holder):
             self._context.live_replica().producers.state(holder)
             raise ProducerExpired("its transaction has ended: begin the next one")
         try:
@@ -136,7 +168,7 @@ class ReplicatedTransactions:
         *,
         is_final: bool = False,
     ) -> None:
-        if self._last_step(holder) is _ENDED:
+        if self._is_over(holder):
             return
         if self._context.live_replica().status.is_leader:  # others never hear of the retry
             self._keep_unlogged(holder, parts)
@@ -151,7 +183,8 @@ class ReplicatedTransactions:
         is_begun = self._last_step(holder) is _BEGUN
         if holder in self._unlogged:
             error = REQUEST_TIMED_OUT, "a part of it was refused, and did not come again"
-            await self._held.refuse(holder, [], error, is_final=True, timeout_s=timeout_s)
+            parts = list(self._unlogged[holder])
+            await self._held.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
         # At once: an abort behind a commit whose answer was lost must not pass for an empty one's.
         self._note(holder, _ENDED)
         try:
@@ -164,6 +197,8 @@ class ReplicatedTransactions:
 
     async def abort(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) not in (None, _ENDED)
+        # At once: a part behind the abort in the log would begin the next transaction.
+        self._note(holder, _ABORTING if is_begun else _ENDED)
         await self._held.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
         self._note(holder, _ENDED)
         self._unlogged.pop(holder, None)

@@ -31,7 +31,7 @@ from ..errors import (
     fenced,
     out_of_order,
 )
-from ..kafka_ids import KAFKA_IDS
+from ..kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
 from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
 from .dedupe import Appended
@@ -43,7 +43,6 @@ WINDOW_BATCHES: Final = 8
 """Newest receipts kept per producer and stream; a producer has fewer batches under way."""
 IMPLICIT_ID_LEAD: Final = 1_000_000
 """Distance ahead of the counter within which a producer may choose its own id."""
-KAFKA_SEQUENCES: Final = 2**31
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
 
 Sent: TypeAlias = tuple[tuple[int, Appended], ...]
@@ -101,6 +100,11 @@ class Producer:
     def next_sequence(self, stream_id: int) -> int:
         sent = self.streams.get(stream_id)
         return sent[-1][0] + 1 if sent else 0
+
+    def may_skip(self, stream_id: int) -> bool:
+        """Return whether it may have sent batches to the stream since the last one known here."""
+        sent = self.streams.get(stream_id)
+        return self.gaps_before > (sent[-1][1].index if sent else 0)
 
     def is_full(self, stream_id: int, feature_level: int) -> bool:
         """Return whether the producer is at its limit of streams, and this is another one."""
@@ -249,10 +253,8 @@ class ProducerTable:
         for first, appended in sent:
             if (first, appended.epoch, appended.count) == (sequence, epoch, count):
                 return appended
-        if producer.gaps_before > (sent[-1][1].index if sent else 0):
-            is_ahead = (sequence - expected) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2
-            if is_ahead or not expected:
-                return None
+        if producer.may_skip(stream_id) and (is_later(sequence, expected) or not expected):
+            return None
         return out_of_order(producer_id, expected)
 
     def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
@@ -266,9 +268,8 @@ class ProducerTable:
     def _check_same(appended: Appended, digest: bytes, sequence: int) -> Appended | Refused:
         if appended.digest == digest:
             return appended
-        return IdempotencyConflict(
-            f"sequence {sequence} was used for other records", first_offset=appended.first_offset
-        )
+        detail = f"sequence {sequence} was used for other records"
+        return IdempotencyConflict(detail, first_offset=appended.first_offset)
 
     def remember(
         self, stamp: tuple[int, int, int], stream_id: int, appended: Appended, log_time: int

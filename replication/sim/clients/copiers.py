@@ -118,7 +118,7 @@ class Copier(Caller):
         if rng.random() < MISHAP_SHARE:
             refusal = partial(RefuseParts, holder, [(stream, -1)], (3, ""), rng.random() < 0.5)
             steps.insert(rng.randrange(len(steps) + 1), refusal)
-        steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader logs it
+        steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader may log it
         self.later(rng.expovariate(1 / self.world.mode.think_s), partial(self._step, steps, None))
 
     def _keyed_operation(self) -> Operation:

@@ -29,6 +29,7 @@ from ...errors import (
     TransactionEnded,
     unknown_stream,
 )
+from ...kafka_ids import is_later
 from ...levels import NEWEST_LEVEL
 from ...limits import LIMITS, refusal
 from ..commands import (
@@ -203,8 +204,10 @@ class HeldTable:
         """Make the transaction fail unless the parts are sent again; if final, in any case."""
         holder = command.producer
         state = self._producers.transaction(holder)
-        if state is TransactionState.COMMITTED:  # it is late: the next begin would be in the log
-            return
+        if state is TransactionState.COMMITTED and all(
+            self._was_held(holder[0], part) for part in command.parts
+        ):
+            return  # late copies, of the transaction that is committed
         if state is TransactionState.OPEN:
             self._producers[holder[0]].has_parts = True
         if self._refusal_of_part(holder) is not None:
@@ -223,6 +226,14 @@ class HeldTable:
         size = PART_BYTES + len(command.error[1])
         if self.refusal_of_room(size) is None:
             self.load(Held(holder[0], self._end_of(holder, now), size, failure=command.error))
+
+    def _was_held(self, producer_id: int, part: Part) -> bool:
+        """Return whether the part is a batch that the producer has counted past."""
+        stream, sequence = self._streams.get(part[0]), part[1]
+        if stream is None or not isinstance(sequence, int):
+            return False
+        sent = self._producers[producer_id].streams.get(stream.id)
+        return sent is not None and not is_later(sequence, sent[-1][0])
 
     def _refusal_of_part(self, holder: tuple[int, int]) -> Refused | None:
         state = self._producers.transaction(holder)

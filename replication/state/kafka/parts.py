@@ -8,8 +8,8 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from ...kafka_ids import is_later
 from ..commands import AppendBatch, CommitOffset, Part, Transact
-from ..producers import KAFKA_SEQUENCES
 
 PART_BYTES = 256
 """Overhead counted for each part, so that many small ones are bounded too."""
@@ -51,7 +51,7 @@ class Held(msgspec.Struct, array_like=True, tag=31):
 def overtakes(refused: Iterable[Part], stream: str, sequence: int) -> bool:
     """Return whether an earlier batch of the stream is among the refused parts."""
     firsts = (at for name, at in refused if name == stream and isinstance(at, int))
-    return any(0 < (sequence - at) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2 for at in firsts)
+    return any(is_later(sequence, at) for at in firsts)
 
 
 def size_of(append: AppendBatch) -> int:

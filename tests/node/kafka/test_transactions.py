@@ -131,6 +131,7 @@ async def test_the_next_leader_tells_a_begun_one_from_the_commit_before(
         assert await numbers(end, who) == [0, 0, 0, 0]
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
         assert error_of(await end.ask("AddPartitionsToTxn", **who, topics=PLACES)) == 0
+        await node.until(lambda: node.replica.producers.state(holder_of(who)).name == "OPEN")
         await node.restart()
         if tries_commit:  # its only batch may have met no leader
             assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING

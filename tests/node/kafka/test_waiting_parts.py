@@ -2,17 +2,25 @@
 
 from __future__ import annotations
 
+import asyncio
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from cute_logger.node.kafka import replicated_transactions
 from cute_logger.node.kafka.protocol.errors import refusal_of
 from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
 from cute_logger.replication.calls.held import HeldTransactions
 from cute_logger.replication.errors import Refused, Throttled, TransactionEnded
-from cute_logger.replication.state.commands import HoldBatch, RefuseParts, RegisterProducer, Tick
+from cute_logger.replication.state.commands import (
+    EndTransaction,
+    HoldBatch,
+    RefuseParts,
+    RegisterProducer,
+    Tick,
+)
 from cute_logger.replication.types import Append
 from support.group_feed import GroupFeed
 
@@ -28,16 +36,20 @@ class Leader:
         self.feed = feed = GroupFeed()
         self.status = SimpleNamespace(term=1, is_leader=True)
         self._throttled: tuple[type, ...] = ()
+        self.logged: list[str] = []
         log: Any = SimpleNamespace(call=self._call, wall_ms=lambda: feed.now)
         held = HeldTransactions(log, None)
         held._machine = feed.machine
         producers = SimpleNamespace(state=feed.machine.producers.transaction)
         replica = SimpleNamespace(held=held, status=self.status, producers=producers)
-        self.transactions = ReplicatedTransactions(SimpleNamespace(live_replica=lambda: replica))
+        context: Any = SimpleNamespace(live_replica=lambda: replica)
+        self.transactions = ReplicatedTransactions(context, asyncio.ensure_future)
         self.producer = feed(RegisterProducer("p", 0, transaction_ms=TIMEOUT_MS))
 
     async def _call(self, command: Any, timeout_s: float, body_bytes: int = 0) -> Any:
         outcome = Throttled("busy") if isinstance(command, self._throttled) else self.feed(command)
+        self.logged.append(type(command).__name__)
+        await asyncio.sleep(0)
         if isinstance(outcome, Exception):
             raise outcome
         return outcome
@@ -48,16 +60,16 @@ class Leader:
     async def commit(self) -> None:
         await self.transactions.commit(self.producer, 1)
 
-    async def send(self, sequence: int, throttled: tuple[type, ...] = ()) -> int:
-        """Send a batch to the stream `s`, and return Kafka's error code."""
+    async def send(self, sequence: int, throttled: tuple[type, ...] = (), stream: str = "s") -> int:
+        """Send a batch, and return Kafka's error code."""
         self._throttled = throttled
-        append = Append("s", self.feed.batch(b"v").body, 1, 1)
+        append = Append(stream, self.feed.batch(b"v").body, 1, 1)
         try:
             await self.transactions.hold(self.producer, sequence, append, 1)
         except Refused as error:
             refusal = refusal_of(error)
             with suppress(Throttled):  # then the leader remembers it
-                await self.transactions.refuse(self.producer, [("s", sequence)], refusal, 1)
+                await self.transactions.refuse(self.producer, [(stream, sequence)], refusal, 1)
             return refusal.number
         finally:
             self._throttled = ()
@@ -101,6 +113,9 @@ async def test_a_transaction_waits_while_others_have_all_the_room(leader: Leader
 async def test_a_transaction_that_timed_out_without_parts_takes_no_others(leader: Leader) -> None:
     await leader.commit()
     await leader.open()
+    async with asyncio.timeout(60):
+        while not leader.feed.machine.held.by_producer:
+            await asyncio.sleep(0.005)
     leader.feed.now += TIMEOUT_MS + 1000
     leader.feed(Tick(leader.feed.now))
     assert await leader.send(1) != 0
@@ -143,3 +158,68 @@ async def test_after_a_restore_no_second_half_is_committed(leader: Leader, was_c
     assert await leader.send(8) == 0
     await leader.commit()
     assert leader.records == before + 1
+
+
+@pytest.fixture
+async def committed(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> Leader:
+    """Its producer has committed and begun again, which the log does not know yet."""
+    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 600)
+    await leader.commit()
+    leader.logged.clear()
+    await leader.open()
+    return leader
+
+
+async def test_a_small_transaction_takes_two_entries(committed: Leader) -> None:
+    assert await committed.send(1) == 0
+    await committed.commit()
+    assert (committed.logged, committed.records) == (["HoldBatch", "EndTransaction"], 2)
+
+
+async def test_no_begin_is_logged_behind_the_end(leader: Leader, monkeypatch) -> None:
+    monkeypatch.setattr(replicated_transactions, "BEGIN_S", 0)
+    await leader.commit()
+    await leader.open()
+    await leader.transactions.abort(leader.producer, 1)
+    await asyncio.sleep(0.01)
+    assert leader.feed.machine.held.by_producer == {}
+
+
+@UNLOGGED
+@pytest.mark.parametrize("terms", [0, 1])
+@pytest.mark.parametrize("stream", ["s", "t"])
+async def test_a_refused_first_part_counts_without_a_begin_in_the_log(
+    committed: Leader, throttled, terms: int, stream: str
+) -> None:
+    committed.status.term += terms
+    assert await committed.send(int(stream == "s"), throttled, stream) == AGAIN
+    with pytest.raises(TransactionEnded):
+        await committed.commit()
+    await committed.transactions.abort(committed.producer, 1)
+
+
+async def test_the_next_leader_takes_parts_without_a_begin_in_the_log(committed: Leader) -> None:
+    committed.status.term += 1
+    assert await committed.send(1) == 0
+    await committed.commit()
+    assert committed.records == 2
+
+
+async def test_a_part_that_comes_during_the_abort_is_not_in_the_next_one(leader: Leader) -> None:
+    aborting = asyncio.create_task(leader.transactions.abort(leader.producer, 1))
+    await asyncio.sleep(0)
+    assert await leader.send(1) != 0
+    await aborting
+    await leader.open()
+    assert await leader.send(2) == 0
+    await leader.commit()
+    assert leader.records == 1
+
+
+async def test_an_abort_that_was_throttled_can_be_sent_again(committed: Leader) -> None:
+    committed._throttled = (EndTransaction,)
+    with pytest.raises(Throttled):
+        await committed.transactions.abort(committed.producer, 1)
+    committed._throttled = ()
+    await committed.transactions.abort(committed.producer, 1)
+    assert committed.feed.machine.producers.transaction(committed.producer).name == "ABORTED"
