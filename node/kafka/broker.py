@@ -17,6 +17,7 @@ from ..requests.admission.context import Context
 from ..requests.reads.freshness import before_refusing
 from .groups.coordinator import Coordinator
 from .partitions import Topics
+from .pipelines import Pipelines
 from .replicated_transactions import ReplicatedTransactions
 from .transactions import Holder, Transactions
 
@@ -53,6 +54,7 @@ class Broker:
         self.topics = Topics(context)
         self.coordinator = Coordinator(context)
         context.has_members = self.coordinator.has_members
+        self.pipelines = Pipelines()
         self.transactions = Transactions(context)
         self._replicated = ReplicatedTransactions(context, self.start)
         self._tasks: set[asyncio.Task[None]] = set()

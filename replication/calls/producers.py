@@ -61,6 +61,17 @@ class Producers:
         if self._engine.machine.producers.is_misnamed(producer_id, name):
             raise ProducerExpired(f"producer {producer_id} is not {name}")
 
+    def may_skip(self, producer_id: int, stream: str) -> bool:
+        """Return whether this node, as the leader, takes any sequence of a Kafka producer there."""
+        machine = self._engine.machine
+        if machine.feature_level < 6 or not self._engine.core.is_leader:
+            return False
+        found = machine.streams.get(stream)
+        try:
+            return found is None or machine.producers[producer_id].may_skip(found.id)
+        except KeyError:  # the producer is not known
+            return True
+
     def state(self, producer: tuple[int, int]) -> TransactionState:
         """Return the state of the producer's newest transaction. NotReady after an election."""
         self._writes.check_intake()

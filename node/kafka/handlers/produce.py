@@ -22,6 +22,7 @@ from ...requests.problems import Problem
 from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
 from ..long_produce import NAMED_MAX
+from ..pipelines import Sent
 from ..protocol.errors import (
     INVALID_REQUIRED_ACKS,
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
@@ -63,6 +64,7 @@ async def _append(
         raise Refusal(INVALID_REQUIRED_ACKS, f"acks {call.fields['acks']}; wanted -1, 0 or 1")
     stream = call.broker.topics.stream_of(topic, partition["index"])
     call.check("write", stream=stream)
+    before = _enter(call, stream, partition["records"], answer)
     if partition.get("size", 0) > len(partition["records"]):  # the rest was not even kept
         raise Refusal(MESSAGE_TOO_LARGE, f"a batch of {partition['size']} bytes")
     replica, batch = call.broker.context.live_replica(), parse_kafka_batch(partition["records"])
@@ -77,6 +79,8 @@ async def _append(
             answer["keyless"] = keyless[: produced.names_left]
             produced.names_left -= len(answer["keyless"])
     if not batch.is_transactional:
+        if before is not None and replica.producers.may_skip(batch.producer_id, stream):
+            await before.wait_taken(call.timeout_s)
         settle = partial(produced.settle, answer)
         replica.writes.submit_append(append, settle, timeout_s=call.timeout_s)
         return
@@ -96,6 +100,16 @@ async def _append(
         produced.settle(answer, refusal)
 
     call.broker.start(hold())  # tasks begin in their order, so the batches keep theirs
+
+
+def _enter(call: Call, stream: str, data: memoryview, answer: Values) -> Sent | None:
+    """Note an idempotent producer's batch, ahead of any refusal; return the one that it follows."""
+    if len(data) < KAFKA_HEADER_SIZE:
+        return None
+    batch, before = header_of(data), None
+    if batch.producer_id >= 0 and not batch.is_transactional:
+        answer["sent"], before = call.broker.pipelines.enter(stream, batch)
+    return before
 
 
 async def _refused(call: Call, topic: str, partition: Values, error: Exception) -> Exception:
@@ -136,10 +150,13 @@ class _Produced:
         self.names_left = NAMED_MAX
         self.outcome: asyncio.Future[Values | None]
         self.outcome = asyncio.get_running_loop().create_future()
+        self._pipelines = call.broker.pipelines
         self._wants_answer = call.fields["acks"] != 0
         self._refusal: Refusal | None = None
 
     def settle(self, answer: Values, outcome: Receipt | Exception | None) -> None:
+        if "sent" in answer:
+            self._pipelines.settle(answer.pop("sent"), is_taken=isinstance(outcome, Receipt))
         if isinstance(outcome, Throttled | DiskFull):
             later = partial(self._note, answer, outcome)
             asyncio.get_running_loop().call_later(_PAUSE_S, later)

@@ -1,0 +1,59 @@
+"""The batches of idempotent producers that are under way or refused, so that none is overtaken.
+
+A client sends up to five batches to a partition without waiting. If one is refused, its sequence is
+missing, and the state refuses the next too. But where the state takes any sequence (`producers.py`)
+it would take the next, and refuse the retry of the first for good. There the next has to wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final, NamedTuple
+
+from ...replication.errors import Throttled
+from ...replication.kafka_ids import KAFKA_SEQUENCES
+from ...storage.batches.kafka import KafkaBatch
+
+PIPELINES_MAX: Final = 100_000
+"""Pairs of producer and stream that are kept; beyond that the oldest is forgotten."""
+
+
+class Sent(NamedTuple):
+    """One batch."""
+
+    pipeline: int
+    """Hash of its producer's id and its stream, whose name may be of any length here."""
+    next_stamp: tuple[int, int]
+    """Epoch and sequence of the batch that follows it."""
+    is_taken: asyncio.Future[bool]
+
+    async def wait_taken(self, timeout_s: float) -> None:
+        """Wait for its outcome. Raises Throttled unless it was taken."""
+        done, _ = await asyncio.wait([self.is_taken], timeout=timeout_s)
+        if not (done and self.is_taken.result()):
+            raise Throttled("a batch before it has to come again")
+
+
+class Pipelines:
+    def __init__(self) -> None:
+        self._newest: dict[int, Sent] = {}
+
+    def enter(self, stream: str, batch: KafkaBatch) -> tuple[Sent, Sent | None]:
+        """Note a batch; return it, and the one that it follows unless that is taken.
+
+        A batch that is sent again follows none: its client may have given the one before up.
+        """
+        pipeline, epoch = hash((batch.producer_id, stream)), batch.producer_epoch
+        before = self._newest.pop(pipeline, None)
+        if len(self._newest) >= PIPELINES_MAX:
+            del self._newest[next(iter(self._newest))]
+        next_stamp = epoch, (batch.base_sequence + batch.count) % KAFKA_SEQUENCES
+        is_taken = asyncio.get_running_loop().create_future()
+        sent = self._newest[pipeline] = Sent(pipeline, next_stamp, is_taken)
+        follows = before is not None and before.next_stamp == (epoch, batch.base_sequence)
+        return sent, before if follows else None
+
+    def settle(self, sent: Sent, *, is_taken: bool) -> None:
+        sent.is_taken.set_result(is_taken)
+        if is_taken and self._newest.get(sent.pipeline) is sent:
+            del self._newest[sent.pipeline]
