@@ -14,7 +14,14 @@ from typing import NamedTuple
 from ....replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from ....replication.engine.recovery import Recovered
 from ....replication.epochs import Epochs
-from ....replication.state.commands import AppendBatch, CreateStream, encode_commands
+from ....replication.partitions import partitions_of, whole_of
+from ....replication.state.commands import (
+    AddPartitions,
+    AppendBatch,
+    Command,
+    CreateStream,
+    encode_commands,
+)
 from ....replication.state.dedupe import body_digest, kafka_digest
 from ....replication.state.machine import StateMachine
 from ....storage.batches.batch import NO_PRODUCER, Batch
@@ -152,7 +159,10 @@ class PointInTimeRestore:
                 unwanted.setdefault(number, batch.base_offset)
                 continue
             if number not in ids:
-                ids[number] = self._created(machine, number, batch)
+                self._create(machine, self._names[number], batch)
+                if self._names[number] not in machine.streams:
+                    continue
+                ids[number] = self._names[number]
             stream = machine.streams[ids[number]]
             is_chained = number in rechained or stream.chain == batch.chain
             if stream.next_offset != batch.base_offset or not is_chained:
@@ -174,16 +184,25 @@ class PointInTimeRestore:
             if reached < unwanted.get(number, self._then.streams[name].next_offset):
                 self.lacking.add(name)
 
-    def _created(self, machine: StateMachine, number: int, batch: Batch) -> str:
-        """Make a stream that came after the backup, unless there is an older one of that name."""
-        name = self._names[number]
-        if name not in machine.streams:
-            then = self._then.streams[name]
-            command = CreateStream(name, then.config, batch.timestamp)
-            machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
-            if machine.feature_level >= 6:  # Kafka's consumers know the records by these epochs
-                machine.streams[name].epochs = Epochs(then.epochs.forks)
-        return name
+    def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
+        """Make a stream that came after the backup, with all partitions that its whole has later.
+
+        An older stream of that name stays as it is, and gets no partitions.
+        """
+        whole, then = whole_of(name), self._then.streams
+        names = partitions_of(then, whole)
+        new = [each for each in names if each not in machine.streams]
+        command: Command
+        if whole in new:
+            command = CreateStream(whole, then[whole].config, batch.timestamp, len(names))
+        elif name in new and machine.streams[whole].id == then[whole].id:
+            command = AddPartitions(whole, len(names), batch.timestamp)
+        else:
+            return
+        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
+        if machine.feature_level >= 6:  # Kafka's consumers know the records by these epochs
+            for each in new:
+                machine.streams[each].epochs = Epochs(then[each].epochs.forks)
 
 
 def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
