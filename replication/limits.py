@@ -103,16 +103,16 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "kafka_transactions": Limit(
         64 << 20,
         "bytes of open Kafka transactions in memory",
-        "Producers wait until other transactions end. Each has about 4 MiB there; the rest is in"
-        " side streams.",
+        "Offsets wait until other transactions end. Batches go to side streams from three quarters"
+        " of it on, and beyond 4 MiB in one transaction.",
         "commit more often, or lower `transaction.timeout.ms`",
     ),
     "kafka_sides": Limit(
         2_000,
         "side streams of large Kafka transactions",
         "A producer that needs another one waits until other transactions have ended and are"
-        " settled. A transaction has one for each partition that does not fit into its 4 MiB of"
-        " memory, and fails if it has them all.",
+        " settled; if open transactions have them all, the one with the most goes on. A transaction"
+        " has one for each partition that does not fit into memory, and fails at this number.",
         "commit more often, or write to fewer partitions",
     ),
     "open_jobs": Limit(

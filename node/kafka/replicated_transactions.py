@@ -97,9 +97,10 @@ class ReplicatedTransactions:
                 BEGIN_S, lambda: self._start(self._begin(holder, timeout_s))
             )
         if self._held.is_lost(holder):
-            # A client whose first AddPartitions is refused aborts without a request, and adds
-            # again. Behind such an abort the rest of a transaction with parts would be committed
-            # alone. If nobody knows, let it in and refuse its parts: then it asks for the abort.
+            # A client whose first AddPartitions is refused sends no abort, and just adds again; so
+            # its next one on this connection counts as the abort. That is safe only if it had sent
+            # no parts, or the rest of them would be committed alone. After a restore that is not
+            # known: let it in, and refuse its parts, for then it does send the abort.
             had_parts = connection is None or self._held.had_parts(holder)
             if had_parts is not None:
                 self._note(holder, _ENDED if had_parts else connection)

@@ -42,7 +42,7 @@ class BatchReads:
         Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
         """
         found = await self._some(stream, offset, bytes_max)
-        while found and any(found[-1].next_offset in link[:2] for link in stream.links):
+        while found and stream.has_link_edge(found[-1].next_offset):
             room = bytes_max - sum(batch.size for batch in found)
             more = await self._some(stream, found[-1].next_offset, room) if room > 0 else []
             if not more or more[0].size > room:
@@ -58,7 +58,7 @@ class BatchReads:
         if recent is not None:
             return recent
         swaps = self._machine.recent.swaps
-        found = await self._from_files(
+        found = await self.from_files(
             stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
         )
         self._keep(stream, found, swaps)
@@ -68,7 +68,7 @@ class BatchReads:
         if self._machine.streams.get(stream.name) is stream:
             self._machine.recent.keep(stream.id, found, swaps)
 
-    async def _from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
+    async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
         if self._machine.has_unwritten_link:
@@ -83,8 +83,6 @@ class BatchReads:
             except DamagedBatch as damage:
                 if not await self._repaired(stream.id, damage, deadline):
                     raise self._unreadable(stream, offset, damage) from damage
-
-    from_files = _from_files
 
     def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)

@@ -67,21 +67,24 @@ class HeldTransactions:
         """Hold a batch; a repeat is no error. Raises an append's errors, and LimitReached."""
         now_ms = self._writes.wall_ms()
         batch = batch_of(append, now_ms, None)
-        # Clients retry this until there is room: spare the log their bytes.
         if (refused := self._refusal_of_room(producer[0], batch)) is not None:
             raise refused
         command = HoldBatch(producer, sequence, batch, now_ms)
         await self._writes.call(command, timeout_s, body_bytes=len(append.body))
 
     def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
-        """Judge by memory or by side streams. These differ between nodes, so apply cannot."""
+        """Judge a batch by the side streams. These differ between nodes, so apply cannot."""
         held, sides = self._machine.held, self._machine.sides
         if not held.goes_aside(producer_id, batch):
-            return held.refusal_of_room(len(batch.body))
+            return None
         own, most = held.asides_of(producer_id), LIMITS["kafka_sides"].most
         if batch.stream not in own and len(sides) >= most:
-            kind = LimitReached if len(own) >= most else Throttled
-            return refusal("kafka_sides", NEWEST_LEVEL, {}, kind)
+            if len(own) >= most:
+                return refusal("kafka_sides", NEWEST_LEVEL, {}, LimitReached)
+            # If open transactions have them all, none may be able to end: the widest goes on.
+            widths = {number: len(each.asides) for number, each in held.by_producer.items()}
+            if sum(widths.values()) < most or max(widths, key=widths.__getitem__) != producer_id:
+                return refusal("kafka_sides", NEWEST_LEVEL, {}, Throttled)
         # Settling writes the bytes once more before their side goes.
         if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
             detail = "too little room on the disks to settle large transactions"

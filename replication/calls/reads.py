@@ -275,7 +275,7 @@ class Reads(BatchReads):
         there if a file has them. Raises OffsetTrimmed.
         """
         start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.recent.swaps
-        offset, found = await self._from_files(
+        offset, found = await self.from_files(
             stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
         )
         self._keep(stream, found, swaps)

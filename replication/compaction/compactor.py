@@ -7,7 +7,8 @@
 The leader has its segment already and only puts it in its place. All steps are short jobs on the
 streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
 
-Links are settled in the same way (`settling.py`), whenever no pass is due.
+Links are settled in the same way (`settling.py`). A pass may take hours, so the leader takes turns
+between its steps and those of a link.
 
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
@@ -17,8 +18,10 @@ that is whole, it keeps what it has.
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -54,6 +57,17 @@ FIRST_REQUEST = 1 << 32
 """Start of the compactor's request numbers, above those of repairs."""
 
 
+@dataclass(eq=False)
+class _Draft:
+    """The leader's work on new segments: a pass, or the settling of a link."""
+
+    work: PassWork | LinkWork
+    proposed: CompactedRun | None = None
+    """The run that has to be applied and swapped in before the work goes on."""
+    agreed: CompactedRun | None = None
+    """The newest of its runs that was applied."""
+
+
 class Compactor:
     def __init__(
         self, context: WorkContext, repairs: Repairs, capacity: Capacity, log_ms: Callable[[], int]
@@ -74,18 +88,17 @@ class Compactor:
         self._next_at = 0.0
         self._look_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
-        self._pass: PassWork | LinkWork | None = None
+        self._drafts: deque[_Draft] = deque()
+        """A pass and a link at most, the next in turn first."""
         self._settle_at = 0.0
         self._settled_last = 0
         """Id of the stream whose link this node began to settle last."""
-        self._proposed: CompactedRun | None = None
-        self._agreed_run: CompactedRun | None = None
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
     def is_passing(self) -> bool:
         """True while this node, as the leader, makes a compaction pass."""
-        return isinstance(self._pass, PassWork)
+        return any(isinstance(each.work, PassWork) for each in self._drafts)
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Begin the next step if it is due.
@@ -99,12 +112,17 @@ class Compactor:
         self._step_began = now
         if self._machine.compactions:
             self._do_run()
-        elif not self._core.is_leader or self._machine.applied_term != self._core.term():
-            self._end_pass()
-        elif self._proposed is not None and self._proposed is self._agreed_run:
-            self._end_pass()  # its records were trimmed or deleted before it could be done
-        elif self._proposed is None and not is_serving:
-            self._do_pass(now)
+            return
+        self._forget_work()  # if there is any, its stream was deleted
+        if not self._core.is_leader or self._machine.applied_term != self._core.term():
+            self._end(*self._drafts)
+            return
+        # Their records were trimmed or deleted before the run could be done.
+        self._end(
+            *(each for each in self._drafts if each.proposed and each.proposed is each.agreed)
+        )
+        if not is_serving:
+            self._do_draft(now)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
         """Take a copy; return False if it answers a repair's request instead."""
@@ -137,20 +155,22 @@ class Compactor:
     def _do_run(self) -> None:
         stream_id, run = self._machine.compactions[0]
         if self._row_of(stream_id, run) is None:
+            self._forget_work()
             self._finish(stream_id, lambda each: each is run)
             return
         work = self._work
         if work is None or work.run is not run:
             self._forget_work()
             made = None
-            if self._pass is not None and self._proposed == run:
-                made, self._proposed = self._pass.hand_over(), None
+            own = next((each for each in self._drafts if each.proposed == run), None)
+            if own is None:
+                # Another leader's run: the segments that the drafts look at are about to change.
+                self._end(*self._drafts)
+            else:
+                made, own.proposed = own.work.hand_over(), None
                 if run.side:
-                    self._end_pass()
+                    self._end(own)
                     self._settle_at = 0.0
-            elif self._pass is not None:
-                # Another leader's run: the segments that this pass looks at are about to change.
-                self._end_pass()
             if run.side and made is None and not self._has_room(run.size_bytes):
                 return
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
@@ -208,6 +228,7 @@ class Compactor:
         stream_id = self._machine.compactions[0][0]
         row = self._row_of(stream_id, run)
         if row is not None and not self._fetcher.is_busy:
+            self._end(*self._drafts)  # the swap will move their cursors
             self._fetcher.begin(self._fetch(stream_id, row))
 
     def _fetch(self, stream_id: int, row: SegmentRow) -> Steps:
@@ -239,12 +260,16 @@ class Compactor:
         if work is not None:
             self._jobs.run(WorkerThread.STREAMS, work.abandon)
 
-    # ---- passes, on the leader
+    # ---- drafts, on the leader
 
-    def _do_pass(self, now: float) -> None:
-        work = self._pass = self._pass or self._due_pass(now) or self._due_link(now)
-        if work is not None:
-            self._run(partial(or_damage, work.step), partial(self._pass_stepped, work))
+    def _do_draft(self, now: float) -> None:
+        for kind, due in (PassWork, self._due_pass), (LinkWork, self._due_link):
+            if not any(isinstance(each.work, kind) for each in self._drafts) and (work := due(now)):
+                self._drafts.append(_Draft(work))
+        draft = next((each for each in self._drafts if each.proposed is None), None)
+        if draft is not None:
+            self._drafts.rotate(-1)
+            self._run(partial(or_damage, draft.work.step), partial(self._draft_stepped, draft))
 
     def _due_pass(self, now: float) -> PassWork | None:
         if now < self._look_at:
@@ -274,50 +299,47 @@ class Compactor:
         """Return whether the disk can take a link's bytes once more, and as much for the log."""
         return (self._capacity.free_bytes or 0) > 2 * size
 
-    def _pass_stepped(
-        self, work: PassWork | LinkWork, done: Future[Step | DamagedBatch | None]
-    ) -> None:
-        step = done.result()
+    def _draft_stepped(self, draft: _Draft, done: Future[Step | DamagedBatch | None]) -> None:
+        step, work = done.result(), draft.work
         if isinstance(step, DamagedBatch):
             self._spend(0)
-            self._end_pass()
+            self._end(draft)
             self._repairs.report(work.plan.stream_id, step)
             return
         self._spend(step.size if step is not None else 0)
-        if work is not self._pass:
+        if draft not in self._drafts:
             return
         if step is None:
-            self._end_pass()
+            self._end(draft)
         elif step.below is not None and isinstance(work, PassWork):
             if step.below > work.plan.cleaned_until:
-                self._agree(work, None, step.below)
-            self._end_pass()
+                self._agree(draft, None, step.below)
+            self._end(draft)
         elif step.run is not None:
             if step.run.size_bytes > POSITION_MAX:
                 logger.warning("a segment does not get smaller", extra={"stream": work.plan.name})
-                self._end_pass()
+                self._end(draft)
                 return
-            self._proposed = step.run
-            self._agree(work, step.run, 0)
+            draft.proposed = step.run
+            self._agree(draft, step.run, 0)
 
-    def _agree(
-        self, work: PassWork | LinkWork, run: CompactedRun | None, cleaned_until: int
-    ) -> None:
-        plan = work.plan
+    def _agree(self, draft: _Draft, run: CompactedRun | None, cleaned_until: int) -> None:
+        plan = draft.work.plan
         command = CompactStream(plan.name, plan.stream_id, run, cleaned_until, self._log_ms())
         size = len(run.bitmap) if run is not None else 0
-        self._propose(command, size, partial(self._agreed, work, run))
+        self._propose(command, size, partial(self._agreed, draft, run))
 
-    def _agreed(self, work: PassWork | LinkWork, run: CompactedRun | None, outcome: object) -> None:
+    def _agreed(self, draft: _Draft, run: CompactedRun | None, outcome: object) -> None:
         if run is None:
             # There may be more, if this pass could not go all the way.
             self._look_at = clock.now()
         elif outcome is True:
-            self._agreed_run = run
-        elif work is self._pass and run is self._proposed:
-            self._end_pass()
+            draft.agreed = run
+        elif run is draft.proposed:
+            self._end(draft)
 
-    def _end_pass(self) -> None:
-        work, self._pass, self._proposed = self._pass, None, None
-        if work is not None:
-            self._jobs.run(WorkerThread.STREAMS, work.abandon)
+    def _end(self, *drafts: _Draft) -> None:
+        for draft in drafts:
+            if draft in self._drafts:
+                self._drafts.remove(draft)
+                self._jobs.run(WorkerThread.STREAMS, draft.work.abandon)

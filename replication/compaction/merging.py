@@ -90,7 +90,7 @@ class RunWork:
                 return size, Outcome.GOES_ON
         if self._merge.made != made_of(self.run):
             return size, Outcome.DIFFERS
-        swap(log, run_of(self.run), self._merge.made)
+        swap(log, run_of(self.run), self._merge.made, settles=bool(self.run.side))
         return size, Outcome.DONE
 
     def _begin(self, log: Log) -> Merge | Move:

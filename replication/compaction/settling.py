@@ -20,8 +20,8 @@ from ..state.compacted_run import CompactedRun
 from ..state.stream import Link, Stream
 
 STEP_BYTES = 1 << 20
-CHEAPER = 8
-"""Bytes that are settled at the price of one that is compacted."""
+PACE_FACTOR = 8
+"""Settling's pace as a multiple of `compaction_bytes_per_s`: it decodes nothing."""
 
 
 class DueLink(NamedTuple):
@@ -30,10 +30,13 @@ class DueLink(NamedTuple):
     link: Link
 
 
-def due_link(streams: Iterable[Stream], not_again: int) -> DueLink | None:
-    """Return the oldest link. The stream `not_again` comes last, so that none blocks the others."""
+def due_link(streams: Iterable[Stream], last_id: int) -> DueLink | None:
+    """Return the oldest link, if possible of another stream than the one tried last.
+
+    So a link that cannot be settled does not block those of other streams.
+    """
     due = (DueLink(each.name, each.id, each.links[0]) for each in streams if each.links)
-    return min(due, key=lambda each: (each.stream_id == not_again, each.link.side), default=None)
+    return min(due, key=lambda each: (each.stream_id == last_id, each.link.side), default=None)
 
 
 class Move:
@@ -52,7 +55,7 @@ class Move:
         self._writer = log.new_segment(SegmentName(base_offset, 1))
 
     def step(self) -> int:
-        """Copy the next batches, and return what that counts in bytes of compaction.
+        """Copy the next batches, and return the bytes to charge to the compactor's pace.
 
         The last step sets `made`. Raises DamagedBatch, OffsetOutOfRange if the side is gone.
         """
@@ -69,7 +72,7 @@ class Move:
         if self._cursor.offset == self._end:
             self._writer.finish(self._chain)
             self.made = Made(self._writer.size, self._link.span, self._chain, self._link.digest())
-        return sum(batch.size for batch in batches) // CHEAPER
+        return sum(batch.size for batch in batches) // PACE_FACTOR
 
     def abandon(self) -> None:
         self._writer.abandon()

@@ -15,7 +15,7 @@ from .stream import Stream
 PendingRun: TypeAlias = tuple[int, CompactedRun]
 """A stream's id, and a compaction that its files have yet to undergo."""
 COMPACTIONS_MAX = 64
-"""Number of pending compaction runs at which apply pauses."""
+"""Number of pending compaction runs at which apply pauses; those that settle links do not count."""
 
 
 class Unwritten:
@@ -76,7 +76,11 @@ class FileWork:
 
     def ready(self) -> bool:
         """Return whether more may be applied, or False if too much waits for the disk."""
-        is_behind = len(self.compactions) >= COMPACTIONS_MAX
+        # Settling waits for room on the disk, which only a trim or a deletion may bring.
+        runs = self.compactions
+        is_behind = len(runs) >= COMPACTIONS_MAX and (
+            sum(not run.side for _, run in runs) >= COMPACTIONS_MAX
+        )
         return self.unwritten_bytes < self._unwritten_bytes_max and not is_behind
 
     def take_unwritten(self) -> dict[int, Unwritten]:

@@ -106,8 +106,8 @@ class StateMachine(SideWork):
             done = repeat or self._HANDLERS[type(item)](self, item, index, term)
             results.append(done)
         self.applied_index, self.applied_term = index, term
-        if self._has_loose_sides:
-            self.forget_loose_sides()
+        if self._has_unused_sides:
+            self.forget_unused_sides()
         return results
 
     def settle(self, index: int, config: Config) -> None:
@@ -161,6 +161,7 @@ class StateMachine(SideWork):
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
         batch = build_batch(
             command.body,
+            # A link has no records. Its codec does not tell: a command may name any.
             count=0 if stream.is_link_due else command.count,
             span=command.count,
             base_offset=stream.next_offset,
@@ -227,7 +228,7 @@ class StateMachine(SideWork):
     def _delete(self, command: DeleteStream, index: int, term: int) -> Refused | None:
         refusal = self._delete_stream(command, index, term)
         self.held.lose_without_stream()
-        self._note_loose_sides()
+        self._note_unused_sides()
         return refusal
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:

@@ -275,7 +275,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
         machine.streams[name].keys.load(rows)
     machine.producers.load(next_producer_id, producers)
     _load_indexes(machine, indexes)
-    machine.forget_loose_sides()  # a run may have been done while the checkpoint was written
+    machine.forget_unused_sides()  # a run may have been done while the checkpoint was written
     return logs
 
 

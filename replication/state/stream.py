@@ -207,6 +207,10 @@ class Stream:
         """Offset below which there is no link."""
         return self.links[0].base_offset if self.links else self.next_offset
 
+    def has_link_edge(self, offset: int) -> bool:
+        """Return whether a link begins or ends at `offset`."""
+        return any(offset in (link.base_offset, link.end_offset) for link in self.links)
+
     @property
     def is_link_due(self) -> bool:
         """True while a commit has noted a link, and is about to append its batch."""

@@ -112,7 +112,8 @@ class Merge:
         self._writer.abandon()
 
 
-def swap(log: Log, run: Run, made: Made) -> None:
-    """Replace the run by the segment that was made of it."""
+def swap(log: Log, run: Run, made: Made, *, settles: bool = False) -> None:
+    """Replace the run by the segment that was made of it; `settles` as in `Log.swap`."""
     seam = Compacted(run.base_offset, run.generation, made.digest, made.bridge)
-    log.swap(SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam))
+    new = SealedSegment(run.base_offset, run.end_offset, made.size, run.generation, seam)
+    log.swap(new, settles=settles)

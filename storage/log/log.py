@@ -320,13 +320,16 @@ class Log:
         segments = self._segments
         return SegmentWriter(segments.files, segments.folder, name, segments.interval_bytes)
 
-    def swap(self, new: SealedSegment) -> None:
-        """Replace segments by their compacted one; the old files stay until `remove_trimmed`."""
+    def swap(self, new: SealedSegment, *, settles: bool = False) -> None:
+        """Replace segments by their compacted one; the old files stay until `remove_trimmed`.
+
+        One that `settles` a link leaves cursors valid: a link is one batch, so none lies inside.
+        """
         self._check()
         assert new.seam is not None, "no other segment takes the place of others"
         with self._writing():
             self._segments.swap(new)
-            self.swaps += 1
+            self.swaps += not settles
 
     def records(self, start: int | None = None) -> Iterator[StoredRecord]:
         """Yield the records from offset `start` (by default the log start) to the log end.

@@ -169,12 +169,13 @@ def test_each_has_a_limit_and_all_share_one(till: Till, monkeypatch: pytest.Monk
     other = Till(till.feed, "other")
     assert till.send(0, *LARGE) is None
     assert isinstance(till.send(len(LARGE), *LARGE), LimitReached)
-    assert isinstance(other.send(0, *LARGE), Throttled)
+    noted = CommitOffset("g", "t", 1, None, 0, metadata="x" * 2_000, may_be_ahead=True)
+    assert isinstance(till.feed(HoldOffsets(other.holder, [noted], 0)), Throttled)
     used = {each.name: each for each in uses(till.feed.machine)}
     assert used["kafka_transaction"].owner == {"producer": str(till.holder[0])}
     assert 2_000 < used["kafka_transactions"].used < 3_000
     till.end()
-    assert other.send(0, *LARGE) is None
+    assert till.feed(HoldOffsets(other.holder, [noted], 0)) is None
 
 
 def test_a_checkpoint_has_the_parts_their_sequences_and_the_timeout(till: Till) -> None:

@@ -18,6 +18,7 @@ from cute_logger.replication.errors import (
     Throttled,
     TransactionEnded,
 )
+from cute_logger.replication.state import file_work
 from cute_logger.replication.state.commands import (
     AlterStream,
     CompactStream,
@@ -182,3 +183,37 @@ def test_the_leader_bounds_the_sides_by_their_number_and_by_the_disk(
     disk.room_bytes = 1_000
     assert isinstance(calls._refusal_of_room(till.holder[0], more), DiskFull)
     assert calls._refusal_of_room(till.holder[0], feed.batch(b"v", stream="t")) is None
+
+
+def test_transactions_that_fill_the_memory_together_do_not_wait_for_each_other(
+    till: Till, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """None of them could commit before its last batch is taken."""
+    lower(monkeypatch, "kafka_transactions", 10_000)
+    tills = [Till(till.feed, f"till {number}") for number in range(10)]
+    assert [each.send(0, *LARGE) for each in tills] == [None] * 10
+    assert [each.offset(1) for each in tills[-3:]] == [None] * 3
+    assert till.feed.machine.held.size <= 10_000
+    assert [each.end().appends[0].count for each in tills] == [COUNT] * 10
+
+
+def test_of_transactions_that_have_all_sides_together_one_goes_on(
+    till: Till, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls, feed, other = HeldTransactions(None, None), till.feed, Till(till.feed, "other")
+    calls.attach(SimpleNamespace(machine=feed.machine, background=SimpleNamespace(room_bytes=1e9)))
+    assert other.send(0, *2 * LARGE) is None
+    lower(monkeypatch, "kafka_sides", 2)
+    another = feed.batch(*2 * LARGE, stream="t")
+    assert calls._refusal_of_room(till.holder[0], another) is None
+    assert isinstance(calls._refusal_of_room(other.holder[0], another), Throttled)
+    other.end()
+    assert isinstance(calls._refusal_of_room(till.holder[0], another), Throttled), "until settled"
+
+
+def test_a_node_without_room_to_settle_goes_on_applying(till: Till, monkeypatch) -> None:
+    """Else it would never apply the trim or the deletion that makes room."""
+    monkeypatch.setattr(file_work, "COMPACTIONS_MAX", 2)
+    till.end()
+    assert [settle(till), settle(till)] == [True, True]
+    assert till.feed.machine.ready()

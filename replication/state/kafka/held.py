@@ -3,8 +3,9 @@
 The first part opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
 of all parts, so no reader sees a part of one, and an aborted one leaves nothing in a stream.
 
-A transaction keeps `MEMORY_BYTES` here. Beyond that, the batches of its largest partitions go to
-side streams (`sides/side_work.py`), and so do all later ones of those partitions.
+A transaction keeps `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches of
+its largest partitions go to side streams (`sides/side_work.py`), and so do all later ones of those
+partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
 be committed, named a stream that was deleted, or a leader held it in memory below feature level 6.
@@ -49,6 +50,8 @@ from .rosters import RosterTable
 
 MEMORY_BYTES = 4 << 20
 """Size of a transaction beyond which batches go to side streams."""
+BATCHES_SHARE = 0.75
+"""Share of all transactions' memory beyond which batches go to side streams; offsets cannot."""
 HELD_BYTES_MAX = 8 << 20
 """Limit of a transaction in memory, where its offsets have to stay."""
 SIDE_RECORDS_MAX = 2**31
@@ -105,14 +108,19 @@ class HeldTable:
         held = self.by_producer.get(producer_id)
         if held is not None and append.stream in held.asides:
             return True
-        return (held.size if held else 0) + size_of(append) > MEMORY_BYTES
+        return self._is_crowded(held, size_of(append))
+
+    def _is_crowded(self, held: Held | None, more: int = 0) -> bool:
+        # Waiting for room instead, all could wait for each other: none commits without its batch.
+        is_shared_out = self.size + more > BATCHES_SHARE * LIMITS["kafka_transactions"].most
+        return is_shared_out or (held.size if held else 0) + more > MEMORY_BYTES
 
     def offsets(self) -> set[tuple[str, str]]:
         """Return the (group, stream) pairs in which an open transaction will commit an offset."""
         return {(c.group, c.stream) for held in self.by_producer.values() for c in held.commits}
 
-    def refusal_of_room(self, size: int) -> Refused | None:
-        """Return the refusal of `size` more bytes, which ends when other transactions do."""
+    def _refusal_of_room(self, size: int) -> Refused | None:
+        """Return the refusal of `size` more bytes in memory; it ends when other transactions do."""
         if self.size + size > LIMITS["kafka_transactions"].most:
             return refusal("kafka_transactions", NEWEST_LEVEL, {}, Throttled)
         return None
@@ -163,7 +171,7 @@ class HeldTable:
             self._put_aside(held, append, index, term)
             return None
         held.appends.append(append)
-        while held.size > MEMORY_BYTES and held.appends:
+        while held.appends and self._is_crowded(held):
             sizes = Counter[str]()
             for each in held.appends:
                 sizes[each.stream] += size_of(each)
@@ -224,7 +232,7 @@ class HeldTable:
         self._producers.mark(holder, TransactionState.OPEN, now)
         self.drop(holder[0])
         size = PART_BYTES + len(command.error[1])
-        if self.refusal_of_room(size) is None:
+        if self._refusal_of_room(size) is None:
             self.load(Held(holder[0], self._end_of(holder, now), size, failure=command.error))
 
     def _was_held(self, producer_id: int, part: Part) -> bool:
@@ -255,7 +263,11 @@ class HeldTable:
         spare: int = 0,
         goes_aside: bool = False,
     ) -> Held | Refused:
-        """Return the transaction with room for `size` more bytes; open it if need be."""
+        """Add `size` bytes to the transaction, opening it if need be, and return it.
+
+        `spare`: bytes by which all transactions may pass their limit. With `goes_aside` the caller
+        moves batches out of memory next, so its limits do not apply.
+        """
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
         held = self.by_producer[holder[0]] if is_open else None
         in_memory, most = size + (held.size if held else 0), LIMITS["kafka_transaction"].most
@@ -264,7 +276,7 @@ class HeldTable:
         if not goes_aside:
             if in_memory > HELD_BYTES_MAX:
                 return _too_large("bytes with its offsets in memory", HELD_BYTES_MAX)
-            if (refused := self.refusal_of_room(size - spare)) is not None:
+            if (refused := self._refusal_of_room(size - spare)) is not None:
                 return refused
         held = held or self._open(holder, now)
         if size:
@@ -282,6 +294,7 @@ class HeldTable:
         return now + (self._producers[holder[0]].timeout_ms or TIMEOUT_MS)
 
     def _redeem(self, producer_id: int, parts: set[Part]) -> None:
+        """Note that these parts are held now, in case they were refused before."""
         held = self.by_producer.get(producer_id)
         if held is not None and held.refused:
             held.refused = [part for part in held.refused if part not in parts]
@@ -306,7 +319,7 @@ class HeldTable:
             if refused is None:
                 self._producers[holder[0]].gaps_before = index
             return refused
-        # An empty one from an earlier leader may have parts that no leader could note as refused.
+        # If it is empty and began at an earlier leader, its parts may have reached no leader.
         if held is None or not (held.size or held.asides or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if held.failure is not None or held.refused:

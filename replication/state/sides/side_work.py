@@ -36,9 +36,9 @@ class SideWork(StreamWork):
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         super().__init__(recent, unwritten_bytes_max)
         self.held = HeldTable(
-            self.streams, self.producers, self.rosters, self._write_aside, self._note_loose_sides
+            self.streams, self.producers, self.rosters, self._write_aside, self._note_unused_sides
         )
-        self._has_loose_sides = False
+        self._has_unused_sides = False
 
     def write(self, stream: Stream, command: AppendBatch, index: int, term: int) -> Appended:
         raise NotImplementedError
@@ -87,28 +87,31 @@ class SideWork(StreamWork):
 
     # ---- the end of a side
 
-    def _note_loose_sides(self) -> None:
-        self._has_loose_sides = True
+    def _note_unused_sides(self) -> None:
+        self._has_unused_sides = True
 
     def _drop(self, stream: Stream, *, keeps_newest: bool = True) -> None:
         super()._drop(stream, keeps_newest=keeps_newest)
-        # A link ends its segment, and another follows: it goes as soon as all of it is trimmed.
+        # A link's segment is never the newest, so `keeps_newest` does not keep it.
         while stream.links and stream.links[0].end_offset <= stream.log_start_offset:
             del stream.links[0]
-            self._note_loose_sides()
+            self._note_unused_sides()
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
         super().compacted(stream_id, done)
-        self.forget_loose_sides()
+        self.forget_unused_sides()
 
     def needed_sides(self) -> set[int]:
         """Return the ids of the sides of open transactions, links and pending runs."""
         linked = {link.side for stream in self.streams.values() for link in stream.links}
         return self.held.side_ids() | linked | {run.side for _, run in self.compactions if run.side}
 
-    def forget_loose_sides(self) -> None:
-        """Have the side streams removed that nothing needs. Not in the middle of a commit."""
-        self._has_loose_sides = False
+    def forget_unused_sides(self) -> None:
+        """Have the side streams removed that nothing needs.
+
+        Call it between commands only: a commit drops its transaction before it makes the links.
+        """
+        self._has_unused_sides = False
         needed = self.needed_sides() if self.sides else set()
         for side_id in [each for each in self.sides if each not in needed]:
             self._forget_files(self.sides.pop(side_id))

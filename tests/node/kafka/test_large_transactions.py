@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shutil
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -12,7 +13,10 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.compaction import compactor
+from cute_logger.replication.compaction import compactor, merging
+from cute_logger.replication.compaction.merging import LinkWork, Outcome, PassWork, RunWork, Step
+from cute_logger.replication.compaction.settling import Move
+from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import held
 from cute_logger.replication.state.sides import side_work
@@ -259,3 +263,142 @@ async def test_backups_have_the_records(shop: Shop, is_settled: bool, tmp_path: 
     await shop.node.call("DELETE", "/v1/streams/orders", status=204)
     await shop.cute("backup", "restore-stream", url, "orders", *shop.server)
     assert await values_at(shop.node) == [*ALL, "last"]
+
+
+async def test_a_point_in_time_restore_makes_the_partitions_that_came_since(
+    shop: Shop, tmp_path: Path
+) -> None:
+    url, writes = str(tmp_path / "backups"), shop.node.replica.writes
+    await shop.node.create("anew")
+    await shop.cute("backup", "create", url, *shop.server)
+    await writes.add_partitions("orders", 3, timeout_s=60)
+    await writes.delete_stream("anew", timeout_s=60)
+    for topic in ("wide", "anew"):
+        await writes.create_stream(topic, {}, partitions=3, timeout_s=60)
+    await shop.producer.client.force_metadata_update()
+    async with shop.producer.transaction():
+        for topic in ("orders", "wide", "anew"):
+            for value in VALUES[:20]:
+                await shop.producer.send(topic, value.encode(), partition=1)
+    await shop.add("unwanted")
+    await shop.cute("backup", "create", url, *shop.server)
+
+    config = node_config(tmp_path / "restored")
+    place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
+    told = await shop.cute("backup", "restore", url, *place, "--until", "orders:0", "--json")
+    assert json.loads(told)["lacking"] == ["anew", "anew@1"]
+    async with leading(config) as restored:
+        counts = [restored.replica.reads.partition_count(n) for n in ("orders", "wide", "anew")]
+        assert counts == [3, 3, 1]
+        assert [await values_at(restored, n) for n in ("orders@1", "wide@1")] == 2 * [VALUES[:20]]
+
+
+HALFWAY: dict[str, Callable[[PassWork], Any]] = {
+    "judging": lambda work: work._planner and work._planner._judging,
+    "merging": lambda work: work._merge,
+}
+
+
+@pytest.mark.parametrize("phase", HALFWAY)
+async def test_links_are_settled_during_a_long_compaction(shop: Shop, monkeypatch, phase) -> None:
+    worker, step = shop.node.replica.reads._engine.background.compactor, PassWork.step
+    stuck: list[PassWork] = []
+
+    def slow(self: PassWork) -> Step | None:
+        if not HALFWAY[phase](self):
+            return step(self)
+        stuck[:] = [self]
+        return Step(0)
+
+    monkeypatch.setattr(merging, "STEP_BYTES", 1)
+    monkeypatch.setattr(PassWork, "step", slow)
+    await shop.node.create("states", **{"cleanup.policy": "compact"})
+    for _ in range(2):
+        async with shop.producer.transaction():
+            await shop.send("states")
+        await shop.settle()
+        worker._look_at = 0
+        await shop.node.until(lambda: bool(stuck))
+    monkeypatch.setattr(PassWork, "step", step)
+    await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == 2 * COUNT)
+    await shop.node.until(lambda: not shop.machine.compactions)
+    assert await values_at(shop.node, "states") == VALUES[-10:]
+    assert stuck[0]._planner._judged_until == stuck[0].plan.end_offset, "it was not begun anew"
+
+
+@pytest.mark.parametrize("way", ["trim", "deletion"])
+async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypatch, way) -> None:
+    """As on a follower, which makes the segment after the entry."""
+    await shop.fill()
+    moves: set[Move] = set()
+    step, abandon = Move.step, Move.abandon
+
+    def stuck(self: Move) -> int:
+        if not shop.machine.compactions:
+            return step(self)
+        moves.add(self)
+        return 0
+
+    monkeypatch.setattr(LinkWork, "hand_over", lambda self: self._move and abandon(self._move))
+    monkeypatch.setattr(Move, "step", stuck)
+    monkeypatch.setattr(Move, "abandon", lambda self: (abandon(self), moves.discard(self)))
+    shop._settle()
+    await shop.node.until(lambda: bool(moves))
+    if way == "trim":
+        await shop.node.replica.writes.trim("orders", len(ALL), timeout_s=60)
+    else:
+        await shop.node.replica.writes.delete_stream("orders", timeout_s=60)
+    await shop.node.until(lambda: not moves)
+
+
+async def test_backups_go_on_from_each_other_while_a_link_is_settled(
+    shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They see the transaction open, linked, settled in the state alone, and in the files."""
+    url, wanted = str(tmp_path / "backups"), [*VALUES]
+
+    async def back_up() -> None:
+        await shop.add(f"at {len(wanted)}")
+        wanted.append(f"at {len(wanted)}")
+        await shop.cute("backup", "create", url, *shop.server)
+
+    async with shop.producer.transaction():
+        await shop.send()
+        await shop.cute("backup", "create", url, *shop.server)
+    with monkeypatch.context() as patch:
+        patch.setattr(RunWork, "step", lambda self: (0, Outcome.WAITS))
+        shop._settle()
+        await shop.node.until(lambda: bool(shop.machine.compactions))
+        await back_up()
+        shutil.copytree(url, halfway := str(tmp_path / "halfway"))
+    await shop.settle()
+    await back_up()
+    await shop.cute("backup", "verify", url)
+
+    for end in (COUNT, COUNT + 1):
+        config = node_config(tmp_path / f"restored-{end}")
+        place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
+        await shop.cute("backup", "restore", url, *place, "--until", f"orders:{end}")
+        async with leading(config) as restored:
+            await restored.until(lambda: not restored.replica.reads._machine.sides)
+            assert await values_at(restored) == wanted[:end]
+        await shop.cute("log", "verify", config.data)
+
+    await shop.node.call("DELETE", "/v1/streams/orders", status=204)
+    await shop.cute("backup", "restore-stream", halfway, "orders", *shop.server)
+    assert await values_at(shop.node) == wanted[:-1]
+
+
+async def test_a_forced_recovery_keeps_links_and_drops_what_is_open(shop: Shop) -> None:
+    await shop.node.replica.writes.alter_stream("orders", {"immutable": True}, timeout_s=60)
+    await shop.fill()
+    await shop.producer.begin_transaction()
+    await shop.send(values=["open" * 200] * 20)
+    node, cluster_id = shop.node, shop.machine.cluster_id
+    await node.replica.stop()
+    await asyncio.to_thread(force, node.config.data, "n1", node.config.cluster, cluster_id)
+    await node.recover()
+    await node.lead()
+    assert (await values_at(node), len(shop.machine.sides)) == (ALL, 1)
+    await shop.settle()
+    assert await values_at(node) == ALL

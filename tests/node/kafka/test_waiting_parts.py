@@ -13,7 +13,7 @@ from cute_logger.node.kafka import replicated_transactions
 from cute_logger.node.kafka.protocol.errors import refusal_of
 from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
 from cute_logger.replication.calls.held import HeldTransactions
-from cute_logger.replication.errors import Refused, Throttled, TransactionEnded
+from cute_logger.replication.errors import DiskFull, Refused, Throttled, TransactionEnded
 from cute_logger.replication.state.commands import (
     EndTransaction,
     HoldBatch,
@@ -39,7 +39,8 @@ class Leader:
         self.logged: list[str] = []
         log: Any = SimpleNamespace(call=self._call, wall_ms=lambda: feed.now)
         held = HeldTransactions(log, None)
-        held._machine = feed.machine
+        full = SimpleNamespace(room_bytes=-1, capacity=SimpleNamespace(free_bytes=0))
+        held.attach(SimpleNamespace(machine=feed.machine, background=full))
         producers = SimpleNamespace(state=feed.machine.producers.transaction)
         replica = SimpleNamespace(held=held, status=self.status, producers=producers)
         context: Any = SimpleNamespace(live_replica=lambda: replica)
@@ -103,7 +104,9 @@ async def test_a_transaction_waits_while_others_have_all_the_room(leader: Leader
     held = leader.feed.machine.held
     others = (64 << 20) - 100 - held.size
     held.size += others
-    assert await leader.send(1) == AGAIN
+    assert await leader.send(1) == refusal_of(DiskFull("")).number, (
+        "neither in memory nor on the disks"
+    )
     held.size -= others
     assert await leader.send(1) == 0
     await leader.commit()
