@@ -48,6 +48,8 @@ class Mode:
     readers: int = 3
     consumers: int = 2
     claimers: int = 3
+    deciders: int = 3
+    """The number of clients with queries as conditions, if the mode `has_indexes`."""
     workers: int = 3
     duration_s: float = 30.0
     durability_share: float = 0.05
@@ -62,6 +64,8 @@ class Mode:
     """True if in the end the same machines bootstrap another cluster."""
     is_restored: bool = False
     """True if in the end a copy is taken, all machines are lost, and the copy is restored."""
+    has_second_site: bool = False
+    """True if in the end two more nodes become learners far away, and take over."""
     timing: Timing = field(default_factory=Timing)
     varies: bool = True
     """True if each seed plays only some of the faults, at its own rate and load."""
@@ -90,6 +94,7 @@ class Mode:
             is_made_again=self.initial_members is None and rng.random() < 0.2,
             workers=self.workers * rng.choice((0, 1)),
             is_restored=self.is_restored or (self.initial_members is None and rng.random() < 0.15),
+            deciders=self.deciders * rng.choice((0, 1)),
         )
 
 
@@ -146,6 +151,15 @@ MODES = {
             initial_members=3,
             fault_every_s=0.5,
             durability_share=0.0,
+        ),
+        Mode(
+            "sites",
+            {**NETWORK, **PROCESS, "power": 2, "transfer": 2},
+            nodes=5,
+            initial_members=3,
+            duration_s=10.0,
+            durability_share=0.0,
+            has_second_site=True,
         ),
         Mode(
             "mounts",

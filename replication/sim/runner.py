@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Iterator
-from contextlib import contextmanager
 from copy import deepcopy
 from dataclasses import dataclass
 from random import Random
@@ -22,9 +20,11 @@ from .clients.callers import STREAMS, Appender, StreamOwner
 from .clients.claimers import Claimer
 from .clients.consumers import Consumer
 from .clients.copiers import Copier
+from .clients.deciders import Decider
 from .clients.index_users import IndexUser
 from .clients.keyed_appenders import KeyedAppender
 from .clients.operators import Operator
+from .clients.order_readers import OrderReader
 from .clients.readers import Reader
 from .clients.remakers import Remaker
 from .clients.transactors import Transactor
@@ -33,7 +33,8 @@ from .cluster import Cluster
 from .complaints import heard
 from .faults.faults import Faults
 from .modes import MODES, Mode
-from .patching import patched
+from .patching import no_collection, patched
+from .takeover import Takeover
 from .world.node import SimNode
 from .world.scheduler import LINES_KEPT
 
@@ -78,7 +79,7 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
         listening = heard(world)
-        with patched(world.monotonic, seed), listening, _no_collection():
+        with patched(world.monotonic, seed), listening, no_collection():
             simulation.run()
         simulation.close()
     return simulation.result()
@@ -116,6 +117,8 @@ class Simulation:
             self._restore([each for each in clients if not isinstance(each, Remaker)])
         if world.mode.is_made_again and not world.checks.violations:
             self._make_again()
+        if world.mode.has_second_site and not world.checks.violations:
+            Takeover(world).run()
 
     def close(self) -> None:
         """Close the secondary indexes, which are on the real disk."""
@@ -145,9 +148,13 @@ class Simulation:
             yield Copier(world, Random(f"copier {seed}"), self._history)
         if world.mode.has_indexes:
             yield IndexUser(world, Random(f"indexes {seed}"))
+            numbers = range(world.mode.deciders)
+            yield from (Decider(world, Random(f"decider {n} {seed}"), n) for n in numbers)
         if world.mode.has_operator:
             yield Operator(world, Random(f"operator {seed}"))
             yield Remaker(world, Random(f"remaker {seed}"))
+        if world.mode.readers:
+            yield OrderReader(world, Random(f"order {seed}"))
 
     def _begin(self, clients: list[Client]) -> None:
         for client in clients:
@@ -317,7 +324,14 @@ class Simulation:
             )
             for name, stream in sorted(machine.streams.items())
         }
-        tables = (machine.producers, groups, groups.jobs, machine.transactions, machine.held)
+        tables = (
+            machine.producers,
+            groups,
+            groups.jobs,
+            machine.transactions,
+            machine.held,
+            machine.removals,
+        )
         return streams, groups.meta(), machine.rosters.by_group, [each.dump() for each in tables]
 
     def _batches(self, node: SimNode) -> dict[str, list[Batch]]:
@@ -371,16 +385,3 @@ def _describe(node: SimNode) -> str:
         f"durable {core.journal.wal.durable_index} commit {core.commit_index()} "
         f"applied {core.applied_index()} synced {core.synced}"
     )
-
-
-@contextmanager
-def _no_collection() -> Iterator[None]:
-    """Collect garbage only once, at the end: a seed is short."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()
-            gc.collect()

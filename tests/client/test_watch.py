@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -63,6 +64,14 @@ def test_a_write_waits_longer_for_the_leader_than_a_read() -> None:
 
 def test_a_node_may_hold_a_long_poll_back() -> None:
     assert not leaves(View(B, 4, B), since=130.0)
+
+
+def test_an_overdue_page_is_given_up_if_the_leader_does_not_hear_the_node_either() -> None:
+    page = replace(waiting(writes=False), is_held=True)
+    assert reason_to_leave(page, View(B, 3, B, [A]), 0.0, page.since)
+    assert not reason_to_leave(page, View(B, 3, B), 0.0, page.since)
+    assert not reason_to_leave(page, View(B, 3, None, [A]), 0.0, page.since)
+    assert not reason_to_leave(waiting(writes=False), View(B, 3, B, [A]), 0.0, page.since)
 
 
 @pytest.fixture
@@ -127,11 +136,12 @@ async def test_who_waits_for_nothing_asks_nobody(
     async with AsyncClient([first.url, second.url]) as log:
         await log.cluster()
         await first.wait_for_looks(2)  # the second time for the members
+        await second.wait_for_looks(1)  # for its distance
         began, looks, longest_s = time.monotonic(), first.looks, 0.0
         while (sent := time.monotonic()) - began < 0.5:
             await log.produce("s", b"quick")
             longest_s = max(longest_s, time.monotonic() - sent)
-    assert (first.looks, second.looks) == (looks, 0) or longest_s >= WAITED_S
+    assert (first.looks, second.looks) == (looks, 1) or longest_s >= WAITED_S
 
 
 async def test_a_read_leaves_a_node_that_is_frozen(

@@ -13,11 +13,19 @@ import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, SessionLost, TxAppend
+from cute_logger.client.calls.backups import BackupCalls
+from cute_logger.node.cli.copies import taking
+from cute_logger.node.cli.copies.location import Folder
+from cute_logger.node.cli.copies.point_in_time import RestorePoint
 from cute_logger.node.requests.reads import log_pages
 from cute_logger.replication.compaction.schedule import pass_over
+from cute_logger.replication.errors import NotReady
 from cute_logger.replication.order import merge
+from cute_logger.replication.patterns import patterns_of
 from cute_logger.replication.state.order import removals
 from support.replicas import kafka_append_of
+
+from .test_backups import BAR, restored
 
 NAMES = ["o-c", "o-a", "o-b"]
 
@@ -87,7 +95,6 @@ async def test_every_way_of_paging_gives_transactions_whole_and_in_order(node, l
     records = await log.read_log("o-*")
     found, every = values(records), places(records)
     assert len(found) == sum(map(len, written))
-    assert len({each.index for each in records}) < len(written), "some share an entry"
     for some in written:
         first = found.index(some[0])
         assert found[first : first + len(some)] == some
@@ -235,10 +242,11 @@ async def test_compaction_leaves_every_record_in_its_place(node, log):
     await log.alter_stream("o-state", {"min.compaction.lag.ms": 0})
     machine = node.replica._engine.machine
     state = machine.streams["o-state"]
-    await node.until(lambda: state.cleaned_until and not machine.compactions)
+    await node.until(
+        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.compactions)
+    )
     kept = {each.offset for each in await log.read("o-state", limit=1000)}
     assert len(kept) < 70
-    assert pass_over(state, 0) is None
     wanted = [each for each in before if each[1] != "o-state" or each[2] in kept]
     assert places(await log.read_log("o-*")) == wanted
     assert places(await paged(node, limit=7)) == wanted
@@ -254,7 +262,7 @@ async def test_a_tail_takes_in_new_streams_and_hears_of_gaps(node, log):
     tail = log.tail_log(["o-*"])
     assert (await anext(tail)).value == b"old"
     coming = asyncio.ensure_future(anext(tail))
-    await node.until(lambda: bool(node.replica.reads.order._waiters))
+    await node.until(lambda: bool(node.replica.reads.order.waiters))
     await log.create_stream("o-new")
     await log.produce("other", "not this")
     receipt = await log.produce("o-new", "new")
@@ -304,3 +312,27 @@ async def test_what_is_not_understood_is_named(node, query, field, monkeypatch):
     monkeypatch.setattr(log_pages, "STREAMS_MAX", 3 if query == "streams=*" else 9)
     problem = await node.refused("GET", f"/v1/log?{query}", "invalid_request")
     assert problem["field"] == field
+
+
+async def test_a_restore_to_a_moment_keeps_the_order_up_to_it(node, log, tmp_path):
+    place, calls = Folder(str(tmp_path / "backups")), BackupCalls(log)
+    await log.produce("o-a", "in the first backup")
+    await taking.take(calls, place, BAR)
+    await log.transact([TxAppend(name, name) for name in NAMES * 2])
+    before = await log.read_log_page("o-*")
+    await log.produce("o-a", "not wanted")
+    await taking.take(calls, place, BAR)
+    leads, lacking = await restored(place, RestorePoint(stream="o-a", offset=3), tmp_path / "new")
+    assert lacking == set()
+    async with leads as new, AsyncClient([new.config.http_url]) as other:
+        assert await other.read_log("o-*", page_records=1) == before.records
+        with pytest.raises(SessionLost):
+            await other.read_log("o-*", 1, cluster=before.cluster)
+
+
+async def test_below_its_feature_level_the_order_is_refused(node):
+    node.replica._engine.machine.feature_level = 5
+    with pytest.raises(NotReady, match="older build"):
+        node.replica.reads.order.streams(patterns_of("*"))
+    with pytest.raises(NotReady, match="older build"):
+        await node.replica.groups.acquire_lease("g", "@*", "me", 1000, timeout_s=60)

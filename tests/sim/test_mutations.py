@@ -31,6 +31,7 @@ SAMPLE = (
     "a search does not look at what the index lacks",
     "an index covers more than is in it",
     "indexes are not in the checkpoint",
+    "only the first element of an array is indexed",
     "a silent worker keeps its records for ever",
     "the leader leaves out a record",
     "a reader gets a link from memory",
@@ -43,6 +44,8 @@ SAMPLE = (
     "the members are not in the snapshot",
     "a restored cluster gives out numbers again",
     "the feature level is not in the checkpoint",
+    "compaction moves records in the order",
+    "a fence is not written down",
 )
 """A bug of each module, and of each kind of violation that is reported within two seconds."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)

@@ -13,7 +13,10 @@ from support.mutations import (  # noqa: F401
     links,
     log,
     members,
+    order,
+    queries,
     restores,
+    sites,
     snapshots,
     versions,
 )
