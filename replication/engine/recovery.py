@@ -99,6 +99,10 @@ def _recover(
         segment_bytes_max=limits.wal_segment_bytes,
         cache_bytes_max=limits.wal_cache_bytes,
     )
+    if wal.term < wal.last_term:
+        # A restored folder has a checkpoint and an empty log. If terms began again at 1, a node
+        # with only that checkpoint would win votes against nodes with newer committed entries.
+        wal.set_hard_state(wal.last_term, None)
     try:
         members = _members(config, folder, machine, wal)
     except BaseException:

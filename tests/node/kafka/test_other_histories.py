@@ -6,6 +6,8 @@ import asyncio
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -13,6 +15,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.epochs import FirstEpochs
+from support.command import cute_here
 from support.kafka import kafka, of, one
 
 DEADLINE_S = 60.0
@@ -147,6 +150,30 @@ async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) 
     assert (await clients.read("i")).endswith("fghi")
     assert [await asyncio.to_thread(transact, value) for value in "jk"] == [False, True]
     assert await stored(node) == "abfghik"
+
+
+async def test_the_cluster_is_restored_from_a_backup(
+    node: Any, clients: Clients, tmp_path: Path
+) -> None:
+    """Its terms go on above the backup's: epochs count on that, and so do votes for a log."""
+    config, url = node.config, str(tmp_path / "backups")
+    await clients.send("ab")
+    assert (await cute_here("backup", "create", url, "--server", node.url(""))).code == 0
+    await clients.send("cd")
+    assert await clients.read("d") == "abcd"
+    term = node.replica.status.term
+
+    def restore() -> None:
+        shutil.rmtree(config.data)
+        place = ("--data", config.data, "--id", "n1", "--cluster", f"n1=127.0.0.1:{config.raft[1]}")
+        with ThreadPoolExecutor() as other:
+            done = other.submit(asyncio.run, cute_here("backup", "restore", url, *place)).result()
+        assert done.code == 0, done.stderr
+
+    await while_away(node, restore)
+    assert node.replica.status.term > term + 1, "the restore's own entry has the next term"
+    await clients.send("xyz")
+    assert await clients.read("z") == "xyz"
 
 
 async def test_each_answer_has_the_same_epochs(node: Any) -> None:
