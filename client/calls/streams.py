@@ -28,9 +28,11 @@ class StreamCalls(Calls):
     ) -> StreamInfo:
         """Create a stream, or return the existing one if its settings agree with `config`.
 
-        A setting agrees if the stream has that value now or had it at creation. `partitions` (1,000
-        at most) is the number of partitions that Kafka's clients share out among consumers. Raises
-        StreamExists, whose `differs` has the settings that disagree.
+        A setting agrees if the stream has that value now or had it at creation. One that `config`
+        leaves out counts with its default, so `create_stream(name)` fails for a compacted stream;
+        `produce(…, create=True)` takes any stream. `partitions` (1,000 at most) is the number of
+        partitions that Kafka's clients share out among consumers. Raises StreamExists, whose
+        `differs` has the settings that disagree.
         """
         shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
         if partitions is not None:

@@ -98,18 +98,23 @@ class CuteAggregateRecorder(AggregateRecorder):
 
     def _appends_of(self, events: Sequence[StoredEvent]) -> list[TxAppend]:
         """Return the events as appends whose conditions say that no version is taken."""
-        versions = _versions_by_aggregate(events)
+        # Versions with gaps between them get a condition each: those in the gaps may be taken.
+        runs = {
+            aggregate: numbers
+            for aggregate, numbers in _versions_by_aggregate(events).items()
+            if _FEW_EVENTS < len(numbers) == max(numbers) - min(numbers) + 1
+        }
         parts: list[tuple[list[Record | bytes | str], list[Condition]]] = []
         for event in events:
             if not parts or len(parts[-1][1]) == _CONDITIONS_MAX:
                 parts.append(([], []))
             records, conditions = parts[-1]
             records.append(record := _record_of(event))
-            of_aggregate = versions[aggregate := str(event.originator_id)]
-            if len(of_aggregate) <= _FEW_EVENTS:
+            run = runs.get(aggregate := str(event.originator_id))
+            if run is None:
                 conditions.append(NoMatch(INDEX, record.headers["event"], after=-1))
-            elif event.originator_version == of_aggregate[0]:
-                conditions.append(self._still_free(aggregate, of_aggregate))
+            elif event.originator_version == run[0]:
+                conditions.append(self._still_free(aggregate, run))
         return [TxAppend(self.stream, records, only_if=held or None) for records, held in parts]
 
     def _still_free(self, aggregate: str, versions: Sequence[int]) -> Unchanged:

@@ -33,7 +33,8 @@ async def guard_of(
             raise unknown_stream(name)
         if condition.is_query:
             check_query_level(machine)
-        query, start = searches.query(stream, condition.items), condition.after + 1
+        start = condition.after + 1
+        query = searches.query(stream, condition.items, start=start)
         # The condition's offset may lie ahead: a new leader has not applied everything yet.
         checked_to = max(stream.next_offset, start)
         watches.append(Watch(stream, query.accepts, checked_to, part_index, query.may_be_in))
@@ -43,17 +44,18 @@ async def guard_of(
     return Guard(command, watches, machine, knows_all=knows_all)
 
 
-class PassedOffset:
-    """The refusal of a command whose `if_offset` its stream has passed, without an entry.
+class Confirmed:
+    """A refusal without an entry, given once a majority has confirmed that this node leads.
 
-    A leader that was deposed and does not know it would refuse by an old state, so a majority has
-    to confirm it first, as for a linearizable read.
+    A leader that was deposed and does not know it would refuse by an old state.
     """
 
-    def __init__(self, engine: Engine, command: Command, otherwise: Verdict) -> None:
-        """`otherwise` is the verdict if the command has to be judged in the ordinary way."""
+    def __init__(
+        self, engine: Engine, refusal: Callable[[], Refused | None], otherwise: Verdict
+    ) -> None:
+        """`otherwise` is the verdict without a majority, or if `refusal` returns None by then."""
         self._engine = engine
-        self._command = command
+        self._refusal = refusal
         self._otherwise = otherwise
         self._is_confirmed: bool | None = None
         engine.read_barrier(self._answered)
@@ -63,11 +65,11 @@ class PassedOffset:
         self._engine.pump()
 
     def judge(self) -> Refused | Verdict:
-        """Return the fate of the command, which repeats nothing."""
+        """Return the fate of a command that repeats nothing."""
         if self._is_confirmed is None:
             return Verdict.WAIT
-        refusal = passed_offset(self._engine.machine, self._command)
-        return refusal if refusal is not None and self._is_confirmed else self._otherwise
+        refusal = self._refusal() if self._is_confirmed else None
+        return refusal or self._otherwise
 
 
 def passed_offset(machine: StateMachine, command: Command) -> Refused | None:

@@ -43,7 +43,7 @@ from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..types import Append, Receipt, StreamConfig, StreamInfo
 from .batch_reads import resolve
-from .conditions import PassedOffset, guard_of, passed_offset
+from .conditions import Confirmed, guard_of, passed_offset
 from .reads import Reads
 from .sizes import too_large
 
@@ -248,10 +248,12 @@ class Writes:
         except TimeoutError:
             raise Throttled("its conditions could not be judged in time") from None
         except Refused as refusal:
+            if knew_all and not refusal.retriable:
+                confirmed = Confirmed(self._engine, partial(_same, refusal), Verdict.LOOK_AGAIN)
+                return self._unless_repeat(command, confirmed.judge)
             # A new leader judged by a state that may lack entries: its refusal is not final.
-            return self._unless_repeat(
-                command, partial(_same, refusal if knew_all else Verdict.LOOK_AGAIN)
-            )
+            verdict = refusal if knew_all else Verdict.LOOK_AGAIN
+            return self._unless_repeat(command, lambda: verdict)
 
     def _unless_repeat(
         self, command: Command, judge_new: Callable[[], Refused | Verdict]
@@ -295,7 +297,8 @@ class Writes:
             if excess is not None:
                 guard = self._unless_repeat(command, lambda: self._excess_of(command) or otherwise)
             elif passed_offset(engine.machine, command) is not None:
-                guard = self._unless_repeat(command, PassedOffset(engine, command, otherwise).judge)
+                passed = partial(passed_offset, engine.machine, command)
+                guard = self._unless_repeat(command, Confirmed(engine, passed, otherwise).judge)
         pending = Pending(command, body_bytes, settle, guard)
         engine.submit(pending)
         return pending
@@ -348,9 +351,9 @@ def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> Append
     )
 
 
-def _same(verdict: Refused | Verdict) -> Refused | Verdict:
-    """Return `verdict`: a judgement that stays the same whenever it is asked for."""
-    return verdict
+def _same(refusal: Refused) -> Refused:
+    """Return `refusal`: a judgement that stays the same whenever it is asked for."""
+    return refusal
 
 
 def _late(pending: Pending) -> ReplicationError:

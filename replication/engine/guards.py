@@ -123,12 +123,14 @@ class Guard:
         self.cleared = 0
         """Number of the last command under way that is known to break nothing."""
 
-    def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | ConditionFailed:
+    def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Judge the command by the state and by `ahead`, the numbered commands after `cleared`."""
         if not self._knows_all():
             return Verdict.WAIT  # the entries of an earlier leader are not in `ahead`
-        if self._machine.repeat_of(self._command) is not None:
-            return Verdict.HOLDS  # apply answers it, whatever its conditions are
+        # Not left to apply, nor is a refused key or sequence: the commands ahead may change what
+        # apply makes of those, and it would write the records with no condition checked.
+        if isinstance(repeat := self._machine.repeat_of(self._command), FirstReceipt):
+            return repeat
         for watch in self._watches:
             if self._machine.streams.get(watch.stream.name) is not watch.stream:
                 return Verdict.LOOK_AGAIN

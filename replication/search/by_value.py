@@ -21,7 +21,7 @@ from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
 from .fetched import RecordCache
 from .parts import Page, Reader
-from .scan import SCAN_BYTES, VISITS_MAX, Scan
+from .scan import ROUNDS, SCAN_BYTES, VISITS_MAX, Scan
 from .terms import Terms
 
 TAIL_RECORDS_MAX: Final = 20_000
@@ -52,31 +52,42 @@ class ValueSearch(Scan):
 
     async def after(self, after: Hit | None) -> Hit | None:
         """Fill the page from behind the hit `after`; return the next `after`, None at the end."""
+        await self._catch_up()
+        for least in ROUNDS:
+            hits, stop = await self._hits(after, max(least, self.page.room + 1))
+            done = await self._take(
+                [hit.offset for hit in hits],
+                lambda number, record, hits=hits: self._first(record) == hits[number].value,
+            )
+            if done < len(hits):
+                return hits[done - 1] if done else after
+            after = stop
+            if stop is None or self.page.records or self._left_bytes <= 0:
+                break
+        return after
+
+    async def _hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
+        """Return about `count` hits behind `after`, and the last entry visited; None at the end."""
         is_reverse = self._terms.is_descending
         low, high = self._terms.span()
         if after is not None and is_reverse:
             high = _key(after)
         elif after is not None:
             low = _key(after) + b"\0"
-        await self._catch_up()
-        through, hits, stop = await self._look_up(low, high)
+        through, hits, stop = await self._look_up(low, high, count)
         hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
         hits.sort(key=_key, reverse=is_reverse)
         if stop is not None:
             end = _key(stop)
             hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
-        count = await self._take(
-            [hit.offset for hit in hits],
-            lambda number, record: self._first(record) == hits[number].value,
-        )
-        return stop if count == len(hits) else hits[count - 1]
+        return hits, stop
 
     def _first(self, record: StoredRecord) -> bytes | None:
         """Return the encoded value at which the search meets the record; None if it never does."""
         first = max if self._terms.is_descending else min
         return first(map(encode, self._terms.accepted(record)), default=None)
 
-    async def _look_up(self, low: bytes, high: bytes) -> Found:
+    async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
         """Look the range up in the tree; without one that can be used, nothing is covered."""
         opened = self._tree.tree if self._tree is not None else None
         if opened is None:
@@ -86,7 +97,7 @@ class ValueSearch(Scan):
             low,
             high,
             offsets=range(self.stream.log_start_offset, self._end),
-            count_max=self.page.limit + 1,
+            count_max=count,
             visits_max=VISITS_MAX,
             is_reverse=self._terms.is_descending,
         )

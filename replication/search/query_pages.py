@@ -79,8 +79,8 @@ async def query_page(
             raise BadSearch("cursor: it belongs to another search", field="cursor")
         moment, at = known.moment, min(known.offset, known.moment.high_watermark)
     # Records carry their own timestamps, in any order: no offset ends a range of time.
-    is_timed = (moment.from_ms, moment.to_ms) != (0, END_MS)
-    times = range(moment.from_ms, moment.to_ms) if is_timed else None
+    to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
+    times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
     search = searches.of(stream, searches.query(stream, asked.items, times), page)
     if asked.is_descending:
         start, position = moment.start, await search.down(moment.start, at)

@@ -26,6 +26,10 @@ SCAN_BYTES: Final = 8 << 20
 """Bytes read for one page of a scan, about at most."""
 VISITS_MAX: Final = 20_000
 """Index entries visited or sought for one page, about at most."""
+ROUNDS: Final = (1, 32, 1_024)
+"""Least number of hits in each look-up of one page. More follow only while hits turn out not to
+match: else a page of one record would end at the first of a million that were compacted away.
+"""
 PIECE_BYTES: Final = 256 << 10
 
 
@@ -41,6 +45,8 @@ class Scan:
         self._reader = reader
         self._left_bytes = SCAN_BYTES
         self._fetched = Fetched(stream, reader, cache)
+        self._misses = 0
+        """Hits whose record was gone or not wanted."""
 
     async def _take(
         self, offsets: Sequence[int], is_wanted: Callable[[int, StoredRecord], bool]
@@ -54,9 +60,11 @@ class Scan:
             if offset not in fetched.records:
                 if page.is_full or fetched.is_spent:
                     return number
-                await fetched.load(offsets[number : number + page.room])
+                await fetched.load(offsets[number : number + page.room + self._misses])
             found = fetched.records[offset]
-            if found is not None and is_wanted(number, found[0]) and not page.take(*found):
+            if found is None or not is_wanted(number, found[0]):
+                self._misses += 1
+            elif not page.take(*found):
                 return number
         return len(offsets)
 

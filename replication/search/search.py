@@ -19,7 +19,7 @@ from .downward import Descent
 from .fetched import RecordCache
 from .parts import FilterCounts, Page, Reader, size_of
 from .query import Query
-from .scan import PIECE_BYTES, VISITS_MAX, Scan
+from .scan import PIECE_BYTES, ROUNDS, VISITS_MAX, Scan
 
 ON_LOOP_SEEKS: Final = 500
 """Seeks among entries in memory that the event loop may have to make, about 5 µs each."""
@@ -52,13 +52,11 @@ class Search(Scan):
         """Fill the page from `[start, end)`; return the next `start`, None if there is no more."""
         start = max(start, self.stream.log_start_offset)
         items, covered = self._indexed(end)
-        offsets = range(start, min(covered, end))
-        if offsets and (matched := await self._look_up(items, offsets)) is not None:
-            if (left := await self._left_of(matched.offsets)) is not None:
-                return left
-            if matched.rest:
-                return matched.rest.start
-            start = offsets.stop
+        if offsets := range(start, min(covered, end)):
+            rest, needs_scan = await self._by_index(items, offsets, is_reverse=False)
+            if rest and not needs_scan:
+                return rest.start
+            start = rest.start
         return await self._scan_up(start, end)
 
     async def down(self, start: int, end: int) -> int | None:
@@ -71,12 +69,10 @@ class Search(Scan):
             end = covered
         if start >= end:
             return None
-        matched = await self._look_up(items, range(start, end), is_reverse=True)
-        if matched is None:
-            return await self._scan_down(start, end)
-        if (left := await self._left_of(matched.offsets)) is not None:
-            return left + 1
-        return matched.rest.stop if matched.rest else None
+        rest, needs_scan = await self._by_index(items, range(start, end), is_reverse=True)
+        if needs_scan:
+            return await self._scan_down(start, rest.stop)
+        return rest.stop if rest else None
 
     # ---- index entries
 
@@ -87,15 +83,36 @@ class Search(Scan):
                 newest.add_batches(self._reader.at_hand(self.stream, newest.end, STEP_BYTES))
         return self._query.indexed()
 
+    async def _by_index(
+        self, items: Items, offsets: range, *, is_reverse: bool
+    ) -> tuple[range, bool]:
+        """Add the matches among `offsets`; return the offsets left, and True to scan them now."""
+        page, accepts = self.page, self._query.accepts
+        for least in ROUNDS:
+            count = max(least, page.room + page.looks_ahead)
+            matched = await self._look_up(items, offsets, count, is_reverse=is_reverse)
+            if matched is None:
+                return offsets, True
+            hits, offsets = matched
+            done = await self._take(hits, lambda _, record: accepts(record))
+            if done < len(hits) and is_reverse:
+                return range(offsets.start, hits[done] + 1), False
+            if done < len(hits):
+                return range(hits[done], offsets.stop), False
+            if page.is_full or len(hits) < count or not offsets:
+                return offsets, False
+        # A key that was written a million times keeps its entries; its segments may be tiny by now.
+        return offsets, not page.records and self._fetched.records[hits[-1]] is None
+
     async def _look_up(
-        self, items: Items, offsets: range, *, is_reverse: bool = False
+        self, items: Items, offsets: range, count: int, *, is_reverse: bool
     ) -> Matched | None:
-        """Return the first offsets whose entries match; None if a tree cannot be used."""
+        """Return the first `count` offsets whose entries match; None if a tree cannot be used."""
         find = partial(
             find_matches,
             items,
             offsets,
-            count_max=max(1, self.page.room + self.page.looks_ahead),
+            count_max=count,
             seeks_max=VISITS_MAX,
             is_reverse=is_reverse,
         )
@@ -106,7 +123,7 @@ class Search(Scan):
 
         def job() -> Matched:
             matched = find()
-            if matched.offsets and self.page.limit == 1:
+            if matched.offsets and count == 1:
                 # A second change of threads would cost more than the read.
                 self._fetched.load_from_file(matched.offsets[0])
             return matched
@@ -115,12 +132,6 @@ class Search(Scan):
             return await self._reader.run_together(job)
         except BadIndex:
             return None
-
-    async def _left_of(self, offsets: list[int]) -> int | None:
-        """Add the records that still match; return the first offset that found no room, if any."""
-        accepts = self._query.accepts
-        count = await self._take(offsets, lambda _, record: accepts(record))
-        return offsets[count] if count < len(offsets) else None
 
     # ---- scans
 

@@ -28,7 +28,7 @@ from .terms import Asked, Terms, parsed
 
 logger = logging.getLogger(__name__)
 
-TOLD_FROM_RECORDS: Final = 1_000
+WARN_FROM_RECORDS: Final = 1_000
 """Records that a read by key may have to scan before the missing index is worth a warning."""
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
@@ -42,7 +42,7 @@ class Searches:
         self._indexer = indexer
         self._reader = reader
         self._cache = RecordCache()
-        self._told: WeakSet[Stream] = WeakSet()
+        self._warned: WeakSet[Stream] = WeakSet()
         """Streams of which the log has said that they lack an index on keys."""
 
     async def search(
@@ -102,7 +102,7 @@ class Searches:
         top: int | None = stream.next_offset
         if as_of is not None:
             top = min(stream.next_offset, as_of + 1)
-        self._tell_of_scan(stream, 0, stream.next_offset)
+        self._warn_of_scan(stream, 0, stream.next_offset)
         while top is not None:
             search = self._for_key(stream, key)
             top = await search.down(0, top)
@@ -117,18 +117,16 @@ class Searches:
     ) -> int | None:
         """Fill `page` with the key's records among `offsets`, and return where to go on.
 
-        Returns None, with an empty page, if a scan has to do it: there is no btree index on keys,
-        or it led only to records that compaction has removed.
+        Returns None, with an empty page, if there is no btree index on keys.
         """
         if self._key_tree(stream) is None:
-            self._tell_of_scan(stream, offsets.start, offsets.stop)
+            self._warn_of_scan(stream, offsets.start, offsets.stop)
             return None
         search = self._for_key(stream, key, page)
         at = await (search.down if is_descending else search.up)(offsets.start, offsets.stop)
         if at is None:
             return offsets.start if is_descending else offsets.stop
-        # A key that was written a million times keeps its entries; its segments may be tiny by now.
-        return None if not page.records and offsets.start < stream.cleaned_until else at
+        return at
 
     async def skip_absent(self, stream: Stream, key: bytes, offset: int) -> int:
         """Return the first offset from `offset` on that the key's filters do not rule out."""
@@ -166,13 +164,19 @@ class Searches:
             stream, query, self._reader, self._cache, page, files=files, counts=self.counts
         )
 
-    def query(self, stream: Stream, items: AskedItems, times: range | None = None) -> Query:
-        """Parse a query by the stream's indexes as they are now. UnknownIndex, BadSearch."""
-        return Query([[self._parsed(stream, term) for term in item] for item in items], times)
+    def query(
+        self, stream: Stream, items: AskedItems, times: range | None = None, *, start: int = 0
+    ) -> Query:
+        """Parse a query for the records from offset `start` on, by the stream's present indexes.
 
-    def _parsed(self, stream: Stream, asked: AskedTerm) -> Term:
+        Raises UnknownIndex, BadSearch.
+        """
+        parsed_items = [[self._parsed(stream, term, start) for term in item] for item in items]
+        return Query(parsed_items, times)
+
+    def _parsed(self, stream: Stream, asked: AskedTerm, start: int) -> Term:
         if asked.index is None:
-            self._tell_of_scan(stream, 0, stream.next_offset)
+            self._warn_of_scan(stream, start, stream.next_offset)
             return self._key_term(stream, [text(key) for key, _ in asked.values])
         definition = definition_of(stream, asked.index)
         source = find_source(definition.on)
@@ -187,12 +191,12 @@ class Searches:
 
     # ---- keys
 
-    def _tell_of_scan(self, stream: Stream, start: int, end: int) -> None:
+    def _warn_of_scan(self, stream: Stream, start: int, end: int) -> None:
         """Warn, once, if a key is looked for among many records that no index on keys covers."""
-        if end - max(start, stream.log_start_offset) < TOLD_FROM_RECORDS or stream in self._told:
+        if end - max(start, stream.log_start_offset) < WARN_FROM_RECORDS or stream in self._warned:
             return
         if not any((each.kind, each.on) == _BTREE_KEY for each in stream.indexes.values()):
-            self._told.add(stream)
+            self._warned.add(stream)
             remedy = f"cute index create {stream.name} by-key key"
             logger.warning(
                 "a stream is read by key but has no btree index on keys, so it is scanned",

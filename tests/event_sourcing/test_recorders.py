@@ -98,6 +98,16 @@ def test_a_taken_version_refuses_the_whole_save_wherever_it_stands(
     assert recorder.max_notification_id() == 1
 
 
+def test_a_version_between_those_of_a_save_is_not_in_its_way(
+    recorder: CuteApplicationRecorder,
+) -> None:
+    recorder.insert_events(events("a", [10]))
+    recorder.insert_events(events("a", range(1, 30, 2)))
+    with pytest.raises(IntegrityError):
+        recorder.insert_events(events("a", range(0, 30, 2)))
+    assert versions(recorder.select_events("a", gt=8, lte=12)) == [9, 10, 11]
+
+
 def test_more_aggregates_than_an_append_has_conditions_are_one_save(factory: Factory) -> None:
     recorder = factory.process_recorder()
     many = [event for number in range(150) for event in events(f"a{number}", [1, 2])]

@@ -4,10 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from unittest.mock import Mock
 
 import pytest
 
-from cute_logger.client import AsyncClient, OffsetTrimmed, Record, Unchanged
+from cute_logger.client import (
+    AsyncClient,
+    ConditionFailed,
+    OffsetTrimmed,
+    Record,
+    Unchanged,
+    UnknownKey,
+)
 from cute_logger.replication.search import scan
 
 COUNT = 1_200
@@ -86,6 +94,7 @@ async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_ind
         if has_index:
             await log.create_index("s", "by-key", "key")
         await log.read("s", COUNT - 10, key="k7")
+        await log.produce("s", "v", only_if=Unchanged("new", COUNT - 10))
         assert "by key" not in caplog.text, "a few records are no scan to speak of"
         for number in range(2):
             if way == "read":
@@ -100,7 +109,7 @@ async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_ind
     )
 
 
-async def test_entries_of_compacted_records_cost_no_pages(node) -> None:
+async def test_entries_of_compacted_records_cost_no_pages(node, monkeypatch) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("s", {"cleanup.policy": "compact", "min.compaction.lag.ms": "1d"})
         await indexed(node, log)
@@ -112,3 +121,16 @@ async def test_entries_of_compacted_records_cost_no_pages(node) -> None:
         await node.until(lambda: stream.cleaned_until == 2_000 and node.replica.reads.swaps > 0)
         page = await node.read("s", key="k7", offset=0, limit=10)
         assert [record["offset"] for record in page["records"]] == [1_999]
+        first = await anext(log.query_pages("s", {"by-key": "k7"}, limit=1))
+        assert [record.offset for record in first.records] == [1_999]
+        pages = [page async for page in log.search_pages("s", "by-key", prefix="k", limit=1)]
+        assert [record.offset for page in pages for record in page.records] == [1_999]
+        assert len(pages) <= 2
+        jobs = Mock(wraps=node.replica.reads.run_together)
+        monkeypatch.setattr(node.replica.reads, "run_together", jobs)
+        with pytest.raises(ConditionFailed) as caught:
+            await log.produce("s", "v", key="k7", only_if=Unchanged("k7", -1))
+        assert caught.value.actual == 1_999
+        with pytest.raises(UnknownKey):
+            await log.get("s", "k7", as_of=1_998)
+        assert jobs.call_count < 10

@@ -134,6 +134,15 @@ async def test_a_range_of_time_goes_by_each_record(node, log: AsyncClient) -> No
     assert [each["offset"] for each in first["records"] + second["records"]] == [0, 2]
 
 
+async def test_hits_outside_of_the_range_of_time_cost_no_pages(node, log: AsyncClient) -> None:
+    await node.until(lambda: node.replica.indexes.info("school", "tag").state == "ready")
+    stamps = [2**63 - 1, 1_700_000_000_000, *[None] * 300]
+    await log.produce("school", [event("Error", "a", timestamp=ms) for ms in stamps])
+    pages = log.query_pages("school", {"tag": "a"}, to_time="-1h", order="desc", limit=1)
+    assert offsets(await anext(pages)) == [1]
+    assert offsets(await log.query("school", {"tag": "a"}, from_time="-1h", limit=1)) == [0]
+
+
 async def test_a_value_has_the_type_that_it_is_written_in(log: AsyncClient) -> None:
     await log.create_index("school", "id", "value:/ids/*")
     await log.create_index("school", "key", "key")

@@ -8,14 +8,17 @@ from typing import Any
 
 import pytest
 import xxhash
+from msgspec.structs import replace
 
 from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
 from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict, Watch
 from cute_logger.replication.errors import ConditionFailed, DiskFull
 from cute_logger.replication.state.commands import (
     AppendBatch,
+    CreateIndex,
     CreateStream,
     DeleteStream,
+    DropIndex,
     EndTransaction,
     HoldBatch,
     RegisterProducer,
@@ -178,13 +181,12 @@ def test_a_leader_that_does_not_know_all_waits(leader: Leader) -> None:
     assert leader.propose() == 1
 
 
-def test_a_repeat_goes_to_apply_which_knows_its_receipt(leader: Leader) -> None:
+def test_a_repeat_gets_its_receipt_whatever_its_condition(leader: Leader) -> None:
     leader.add(append(b"k", once="1"))
     leader.propose()
     leader.apply()
     outcome = leader.add(append(b"k", once="1"), guarded=True)
-    assert leader.propose() == 1
-    leader.apply()
+    assert leader.propose() == 0
     assert outcome[0].duplicate
 
 
@@ -291,3 +293,37 @@ def test_who_waits_no_longer_is_let_go(leader: Leader) -> None:
     assert leader.propose() == 0
     assert not leader.queue
     assert leader.queue.bytes == 0
+
+
+# ---- what changes between the judgement and apply
+
+
+def test_a_sequence_that_is_not_due_yet_does_not_spare_the_condition(leader: Leader) -> None:
+    producer = leader.applied(RegisterProducer("till", 0))
+    leader.add(replace(append(b"k"), producer=(*producer, 0)))
+    outcome = leader.add(replace(append(b"k"), producer=(*producer, 1)), guarded=True)
+    while leader.propose() or leader.under_way:
+        leader.apply()
+    assert isinstance(outcome[0], ConditionFailed)
+
+
+@pytest.mark.parametrize("first_key", [b"k", b"another body"])
+def test_a_key_that_is_about_to_be_forgotten_does_not_spare_it(leader: Leader, first_key) -> None:
+    leader.applied(append(first_key, once="1"))
+    for command in (DeleteStream("s", 0), CreateStream("s", {}, 0), append(b"k")):
+        leader.add(command)
+    leader.add(append(b"k", once="1"), guarded=True, checked_to=1)
+    while leader.propose() or leader.under_way:
+        leader.apply()
+    assert leader.machine.streams["s"].next_offset == 1
+
+
+@pytest.mark.parametrize(
+    "change", [CreateIndex("s", "i", "btree", "header:b", 0, True), DropIndex("s", "i", 0)]
+)
+def test_a_condition_is_looked_at_anew_if_an_index_has_changed(leader: Leader, change) -> None:
+    leader.applied(CreateIndex("s", "i", "btree", "header:a", 0))
+    outcome = leader.add(append(b"k"), guarded=True)
+    leader.applied(change)
+    assert leader.propose() == 0
+    assert outcome == [Verdict.LOOK_AGAIN]
