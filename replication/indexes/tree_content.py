@@ -35,6 +35,11 @@ writing a page for ten of them costs what it does for one.
 """
 COMMIT_S: Final = 1.0
 """Period at which a tree that has caught up is committed; each commit is an fsync."""
+GATHER_S: Final = 0.1
+"""Time for which a tree that has caught up lets fewer than FEW_RECORDS gather: a step costs as much
+as decoding fifty, and a search takes in the newest by itself.
+"""
+FEW_RECORDS: Final = 100
 FAR_RECORDS: Final = 200_000
 """Lag in records beyond which a tree is not synced until it has caught up."""
 NEAR_RECORDS: Final = 20_000
@@ -113,6 +118,7 @@ class TreeContent:
         """Checksum of the entries that are not in the tree yet, or above its `through`."""
         self._witness: Witness | None = None
         self._pending_since: float | None = None
+        self._digested_at = 0.0
         self._pruned_below = 0
         self._prune_at: bytes | None = None
         self._prune_below = 0
@@ -155,7 +161,8 @@ class TreeContent:
         if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
             return Do(partial(_end_backfill, self.tree), _nothing)
         if self.reached < end:
-            return Read(self.reached, end)
+            is_few = end - self.reached < FEW_RECORDS and now < self._digested_at + GATHER_S
+            return None if is_few and self.is_ready else Read(self.reached, end)
         self._has_caught_up(end)
         return self._plan_pruning(start, end) or self._plan_check(now)
 
@@ -205,11 +212,13 @@ class TreeContent:
         if self.tree is None:
             return batches[0] if batches else None
         entries: list[bytes] = []
-        reached = read.offset
+        reached = paused_at = read.offset
         for batch in batches:
             entries += self.source.entries(records_of(batch, read))
             reached = batch.next_offset
-            clock.sleep(0)  # lets a waiting thread have Python's lock
+            if reached - paused_at >= FEW_RECORDS or batch.codec:
+                clock.sleep(0)  # lets a waiting thread have Python's lock
+                paused_at = reached
         witness = (batches[-1].term, batches[-1].index) if batches else None
         entries.sort()
         self._runs.append(entries)
@@ -223,6 +232,7 @@ class TreeContent:
         assert isinstance(result, tuple)
         self.reached, entries, self._witness = result
         self._count += len(entries)
+        self._digested_at = now
         if self.newest is not None:
             self.newest.add(read.offset, self.reached, entries)
 

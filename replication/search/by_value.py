@@ -8,12 +8,13 @@ the first of them.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from ...storage.batches.record import StoredRecord
-from ...storage.indexes.tree_entries import Found, Hit, entry
+from ...storage.indexes.tree_entries import Found, Hit, entry, split
 from ...storage.indexes.value_tree import BadIndex
 from ...storage.indexes.values import encode
 from ..errors import NotReady
@@ -55,10 +56,7 @@ class ValueSearch(Scan):
         await self._catch_up()
         for least in ROUNDS:
             hits, stop = await self._hits(after, max(least, self.page.room + 1))
-            done = await self._take(
-                [hit.offset for hit in hits],
-                lambda number, record, hits=hits: self._first(record) == hits[number].value,
-            )
+            done = await self._take([hit.offset for hit in hits], partial(self._is_met_at, hits))
             if done < len(hits):
                 return hits[done - 1] if done else after
             after = stop
@@ -74,7 +72,11 @@ class ValueSearch(Scan):
             high = _key(after)
         elif after is not None:
             low = _key(after) + b"\0"
+        uncommitted, covered = self._uncommitted(low, high)
         through, hits, stop = await self._look_up(low, high, count)
+        if through in covered:  # else the tree has failed, or has got further meanwhile
+            hits += (hit for hit in map(split, uncommitted) if through <= hit.offset < self._end)
+            through = covered.stop
         hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
         hits.sort(key=_key, reverse=is_reverse)
         if stop is not None:
@@ -82,10 +84,26 @@ class ValueSearch(Scan):
             hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
         return hits, stop
 
+    def _uncommitted(self, low: bytes, high: bytes) -> tuple[list[bytes], range]:
+        """Return the range's entries that are not in the tree yet, and the offsets they cover."""
+        if self._tree is None:
+            return [], range(0)
+        self._index_newest(self._tree, self._end)
+        if (view := self._tree.view()) is None:
+            return [], range(0)
+        found: list[bytes] = []
+        for _, entries in view.runs:
+            found += entries[bisect_left(entries, low) : bisect_left(entries, high)]
+        # Arrays may have far more entries than records, and then a scan is cheaper.
+        return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
+
     def _first(self, record: StoredRecord) -> bytes | None:
         """Return the encoded value at which the search meets the record; None if it never does."""
         first = max if self._terms.is_descending else min
         return first(map(encode, self._terms.accepted(record)), default=None)
+
+    def _is_met_at(self, hits: list[Hit], number: int, record: StoredRecord) -> bool:
+        return self._first(record) == hits[number].value
 
     async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
         """Look the range up in the tree; without one that can be used, nothing is covered."""

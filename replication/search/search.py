@@ -13,7 +13,6 @@ from ...storage.indexes.leapfrog import Items, Matched, find_matches
 from ...storage.indexes.value_tree import BadIndex
 from ..errors import OffsetTrimmed
 from ..indexes.files import IndexFiles
-from ..indexes.newest import STEP_BYTES
 from ..state.stream import Stream
 from .downward import Descent
 from .fetched import RecordCache
@@ -79,8 +78,7 @@ class Search(Scan):
     def _indexed(self, end: int) -> tuple[Items, int]:
         """Return `Query.indexed`, once the indexes have the newest records below `end`, too."""
         for tree in self._query.trees():
-            if (newest := tree.newest) is not None and newest.end < end:
-                newest.add_batches(self._reader.at_hand(self.stream, newest.end, STEP_BYTES))
+            self._index_newest(tree, end)
         return self._query.indexed()
 
     async def _by_index(

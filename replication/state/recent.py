@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right, insort
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from ...storage.batches.batch import Batch
@@ -229,6 +230,6 @@ class Stretches:
 
 def from_offset(batches: Sequence[Batch], offset: int) -> Iterator[Batch]:
     """Yield the batch that holds `offset`, and those behind it."""
-    first = bisect_right(batches, offset, key=lambda batch: batch.base_offset) - 1
+    first = bisect_right(batches, offset, key=attrgetter("base_offset")) - 1
     for number in range(first, len(batches)):
         yield batches[number]

@@ -13,7 +13,7 @@ import pytest
 
 from cute_logger.replication.errors import OffsetTrimmed
 from cute_logger.replication.indexes import indexer, newest, tree_content
-from cute_logger.replication.search import search
+from cute_logger.replication.search import scan, search
 from cute_logger.replication.search.query_pages import AskedQuery
 from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.state.stream import Stream
@@ -200,6 +200,30 @@ def test_a_range_finds_a_record_once_whatever_its_elements(node: Indexed, turns:
     node.turn(turns)
     assert node.find("tag", Asked(ge=b"a", lt=b"e"), limit=1) == [0, 1, 2]
     assert node.find("tag", Asked(ge=b"a", lt=b"e", is_descending=True), limit=1) == [2, 0, 1]
+
+
+def test_a_range_finds_uncommitted_records_without_a_scan(node: Indexed, monkeypatch) -> None:
+    define_all(node)
+    monkeypatch.delattr(scan, "matches")
+    random, least = Random(0), dict[int, str]()
+    for offset in range(60):
+        tags = random.sample("abcdef", 2)
+        node.append(event("E", tags))
+        node.turn(random.choice((0, 0, 1, 9)))
+        if wanted := {"b", "c", "d"}.intersection(tags):
+            least[offset] = min(wanted)
+        assert node.find("tag", Asked(ge=b"b", lt=b"e"), limit=7) == sorted(least, key=least.get)
+
+
+def test_a_few_records_gather_before_the_indexer_takes_a_step(node: Indexed) -> None:
+    define_all(node)
+    tree = node.indexer.tree(node.stream, node.stream.indexes["tag"].id)
+    tree._digested_at = now = node.now
+    node.append(event("E", ["a"]))
+    assert tree.plan(now) is None
+    assert tree.plan(now + 2 * tree_content.GATHER_S) == tree_content.Read(0, 1)
+    node.append(*[event("E", ["a"])] * tree_content.FEW_RECORDS)
+    assert tree.plan(now) == tree_content.Read(0, node.stream.next_offset)
 
 
 @pytest.mark.parametrize("kind", ["btree", "bloom"])
