@@ -21,7 +21,8 @@ every member has introduced itself as one that knows it.
         HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions;
         side streams and links for large ones, which CompactStream settles;
         the one order: batches are numbered within their entry, segments know their last Raft index,
-        compaction keeps places, trims and deletions are remembered, groups have positions in it
+        compaction keeps places, trims and deletions are remembered, groups have positions in it;
+        a forced recovery fences the old cluster
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import dropwhile, takewhile
 
 from ...storage.batches.batch import Batch
@@ -23,7 +23,9 @@ from .dump import UnknownName
 from .survey import log_behind, replay
 
 
-def records(folder: StoppedFolder, name: str) -> Iterator[tuple[str | None, StoredRecord]]:
+def records(
+    folder: StoppedFolder, name: str, is_wanted: Callable[[Batch], bool] = lambda _: True
+) -> Iterator[tuple[str | None, StoredRecord]]:
     """Yield the records up to the end of the log, whether or not a majority had them. With each
     comes its partition, if the stream has several.
 
@@ -57,7 +59,8 @@ def records(folder: StoppedFolder, name: str) -> Iterator[tuple[str | None, Stor
     names = partitions_of(machine.streams, name)
     for stream in [machine.streams[each] for each in names]:
         told_as, start = stream.name if len(names) > 1 else None, stream.log_start_offset
-        for stored in (each for each in batches_of(stream.id) if each.next_offset > start):
+        kept = (each for each in batches_of(stream.id) if each.next_offset > start)
+        for stored in filter(is_wanted, kept):
             for batch in linked(stored) if is_link(stored) else [stored]:
                 yield from ((told_as, record) for record in batch.records_from(start))
     if damages:

@@ -16,6 +16,7 @@ from support.mutations import (  # noqa: F401
     order,
     queries,
     restores,
+    sites,
     snapshots,
     versions,
 )
