@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, TxAppend, Unchanged
+from cute_logger.replication.engine import batcher
+from cute_logger.replication.state.commands import AppendBatch, Transact
 
 RULED_OUT = [{"if_offset": 0}, {"only_if": Unchanged("k", -1)}, {"only_if": NoMatch.any([])}]
 
@@ -20,18 +23,19 @@ async def log(node) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.mark.parametrize("condition", RULED_OUT)
-async def test_a_refusal_takes_no_entry_and_spares_a_repeat(node, log, condition) -> None:
+async def test_a_refusal_takes_no_entry_and_spares_a_repeat(log, condition, monkeypatch) -> None:
     parts = [TxAppend("other", "v"), TxAppend("s", "v", **condition)]
     first = await log.transact(parts, idempotency_key="once")
     await log.produce("s", "v", key="k")
-    batcher = node.replica._engine.batcher
-    proposed = batcher._count
+    entries = Mock(wraps=batcher.encode_commands)
+    monkeypatch.setattr(batcher, "encode_commands", entries)
     with pytest.raises(ConditionFailed):
         await log.produce("s", "v", idempotency_key="new", **condition)
     with pytest.raises(ConditionFailed) as caught:
         await log.transact(parts)
     assert caught.value.facts["part_index"] == 1
-    assert batcher._count == proposed
+    proposed = {type(command) for call in entries.call_args_list for command in call.args[0]}
+    assert proposed.isdisjoint({AppendBatch, Transact})
     again = await log.transact(parts, idempotency_key="once")
     assert (again.duplicate, again.index) == (True, first.index)
     assert (await log.stream("other")).high_watermark == 1
