@@ -198,7 +198,7 @@ class Checks:
             tag = int(sent.__struct_config__.tag or 0)
             if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
                 self.violate("a command before its feature level", f"{sent!r} at {index}")
-            self.order.applied(sent, result)
+            self.order.applied(sent, outcome)
             item = self.groups.applied(index, sent, result)
             if isinstance(item, AppendBatch):
                 self._note_body(item, result, machine)
@@ -209,8 +209,6 @@ class Checks:
                     self._note_body(append, receipt, machine)
 
     def _note_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
-        if isinstance(result, Receipt) and not result.duplicate:
-            self.order.appended(result)
         stream = machine.streams.get(command.stream)
         if isinstance(result, Receipt) and not result.duplicate and stream is not None:
             plain = unpack(command.codec, command.body, BODY_BYTES_MAX)

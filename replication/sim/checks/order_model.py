@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from ...patterns import Patterns
 from ...state.commands import Command, CompactStream, RaiseLevel
-from ...types import Receipt
+from ...types import Receipt, TransactionReceipt
 
 
 class Placed(NamedTuple):
@@ -38,8 +38,12 @@ class OrderModel:
             self.moved.add(command.stream_id)
         elif isinstance(command, CompactStream) and command.run and not command.run.keeps_places:
             self.moved.add(command.stream_id)  # it was planned before the level rose
+        # A large Kafka transaction has one receipt for each linked partition, behind the others.
+        for receipt in result.appends if isinstance(result, TransactionReceipt) else [result]:
+            if isinstance(receipt, Receipt) and not receipt.duplicate:
+                self._appended(receipt)
 
-    def appended(self, receipt: Receipt) -> None:
+    def _appended(self, receipt: Receipt) -> None:
         stream_id = int((receipt.id or "").rpartition("-")[2])
         for offset in range(receipt.first_offset, receipt.last_offset + 1):
             record = Placed(receipt.index, stream_id, offset, receipt.stream)
