@@ -114,7 +114,7 @@ class OrderReader:
         streams = {each.id: each for each in process.recovered.machine.streams.values()}
         for gap in gaps:
             number = _number_of(gap)
-            if number in checks.order.early or checks.keyed.knows(number):
+            if number in checks.order.early | checks.order.moved or checks.keyed.knows(number):
                 continue
             last = checks.order.between(self._patterns, max(after, gap.through - 1), gap.through)
             if not any(each.stream_id == number and _is_removed(streams, each) for each in last):
