@@ -315,7 +315,7 @@ def _whole(schema: Any) -> Any:
         return {"anyOf": [_BYTES, {"type": "null"}]}
     if schema.get("contentEncoding") == "base64":
         return _BYTES
-    changed = {key: _whole(value) for key, value in schema.items()}
+    changed = {key: value if key == "default" else _whole(value) for key, value in schema.items()}
     if schema.get("type") == "integer":
         changed["format"] = "int64"
     if "$ref" in schema:
