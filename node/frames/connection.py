@@ -62,6 +62,8 @@ class FramedConnection(BinaryConnection):
         self._turn_wait: asyncio.Task[None] | None = None
         """The task that waits for this client's turn."""
         self._is_flush_due = False
+        self._fenced_by = context.fenced_by
+        """The node's fence when the connection was made."""
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -289,6 +291,10 @@ class FramedConnection(BinaryConnection):
         answers, self._answers, self._pushed_bytes = self._answers, [], 0
         if answers:
             self._transport.write(answers[0] if len(answers) == 1 else b"".join(answers))
+        if self._context.fenced_by != self._fenced_by and not self._under_way:
+            # Answers here count for the cluster in the HELLO, and would keep the client with it.
+            self._is_closing = True
+            self._transport.close()
 
     def _end(self, problem: Problem) -> None:
         """Send the problem and close."""

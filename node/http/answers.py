@@ -57,8 +57,9 @@ def stamp(
 ) -> None:
     """Add the headers that say which node answered and how far it is.
 
-    Those of a forwarded answer stay. An unauthenticated client learns only the node's id. Further
-    headers forbid framing, type sniffing and caching: a cached answer would be stale.
+    Those of a forwarded answer stay. An unauthenticated client learns only the node's id, and of
+    a fenced node, which cannot check tokens, the cluster to go to. Further headers forbid framing,
+    type sniffing and caching: a cached answer would be stale.
     """
     headers = response.headers
     headers.setdefault("Cache-Control", "no-store")
@@ -66,8 +67,8 @@ def stamp(
     headers["X-Frame-Options"] = "DENY"
     headers["Cute-Request-Id"] = request_id
     replica = context.replica if is_known else None
-    if replica and replica.status.clients_cluster_id:
-        headers["Cute-Cluster"] = replica.status.clients_cluster_id
+    if cluster_id := replica.status.clients_cluster_id if replica else context.fenced_by:
+        headers["Cute-Cluster"] = cluster_id
     if "Cute-Node" in headers:
         return
     headers["Cute-Node"] = context.config.id

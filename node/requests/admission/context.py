@@ -132,6 +132,11 @@ class Context:
         return self.replica is not None and self.replica.reads.is_synced
 
     @property
+    def fenced_by(self) -> str | None:
+        """Id of the cluster that has replaced this node's, if the node is fenced."""
+        return None if self.replica is None else self.replica.status.fenced_by
+
+    @property
     def append_bytes_max(self) -> int:
         """Limit of the packed records of one append or transaction."""
         return APPEND_BYTES if self.replica is None else self.replica.writes.append_bytes_max

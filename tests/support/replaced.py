@@ -1,0 +1,79 @@
+"""The smallest take-over, with tokens: the learner n2 replaces the only voter, n1."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from cute_logger.client import AsyncClient
+from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.levels import NEWEST_LEVEL
+
+from .processes import ProcessCluster
+from .two_sites import eventually
+
+ROOT: Final = "a-root-token-of-this-test"
+
+
+@dataclass
+class Replaced:
+    cluster: ProcessCluster
+    token: str
+    """A token that may write, also in the new cluster."""
+    old: str
+    """Id of the cluster of n1."""
+
+    def take_over(self, *, port: int | None = None) -> None:
+        """Start n2 as a new cluster. At another Raft `port` than its own, n1 does not find it."""
+        cluster = self.cluster
+        cluster.raft["n2"] = port or cluster.raft["n2"]
+        force(str(cluster.data_of("n2")), "n2", {"n2": ("127.0.0.1", cluster.raft["n2"])}, self.old)
+        cluster.start("n2")
+
+    async def fence(self) -> None:
+        """Take over, and wait until n1 is fenced and n2 leads."""
+        await asyncio.to_thread(self.take_over)
+        await self.until_fenced()
+
+    async def until_fenced(self) -> None:
+        async with (
+            AsyncClient(self.cluster.url("n1"), token=ROOT, timeout=120) as old,
+            AsyncClient(self.cluster.url("n2"), token=ROOT, timeout=120) as new,
+        ):
+
+            async def is_done() -> bool:
+                return bool((await old.cluster()).fenced_by and (await new.cluster()).leader)
+
+            await eventually(is_done, "the fence")
+
+
+@asynccontextmanager
+async def replaced(folder: Path) -> AsyncIterator[Replaced]:
+    """Yield n1 as the leader, and n2 as a learner that has the empty stream `s` and is down."""
+    secret = folder / "root"
+    secret.write_text(f"{ROOT}\n")
+    secret.chmod(0o600)
+    cluster = ProcessCluster(folder, 2, ("--root-token-file", str(secret)))
+    cluster.initial_members, cluster.variables = ["n1"], {"CUTE_TOKEN": ROOT}
+    cluster.start()
+    try:
+        async with AsyncClient(cluster.url("n1"), token=ROOT, timeout=120) as log:
+            await log.add_member("n2", f"127.0.0.1:{cluster.raft['n2']}", "learner")
+
+            async def has_level() -> bool:
+                return (await log.cluster()).feature_level == NEWEST_LEVEL
+
+            await eventually(has_level, "the newest feature level")
+            await log.create_stream("s")
+            token = await log.create_token("app", "write")
+            old = (await log.cluster()).cluster_id or ""
+        async with AsyncClient(cluster.url("n2"), token=token, timeout=120) as log:
+            await log.read("s", consistency="linearizable")
+        cluster.kill("n2")
+        yield Replaced(cluster, token, old)
+    finally:
+        cluster.stop()
