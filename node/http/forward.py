@@ -275,7 +275,7 @@ class _Attempt:
             ):
                 return
             left_s = self._deadline - _now()
-            if left_s <= 0 or FORWARDED in self._request.headers:
+            if left_s <= 0 or FORWARDED in self._request.headers or replica.status.fenced_by:
                 raise self._refusal()
             if replica.status.leader_id is None:
                 await replica.status.wait_leader(left_s)

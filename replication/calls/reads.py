@@ -133,7 +133,7 @@ class Reads(BatchReads):
         entry = (index, waiter)
         self._applied_waiters.append(entry)
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(0 if self._core.members.fenced_by else timeout_s):
                 await waiter
         except TimeoutError:
             raise NotCaughtUp(
@@ -291,6 +291,8 @@ class Reads(BatchReads):
         try:
             async with asyncio.timeout_at(deadline):
                 while (index := await self._ask_read_index()) is None:
+                    if self._core.members.fenced_by is not None:
+                        raise NoLeader(why_fenced(self._core.members.fenced_by))
                     await asyncio.sleep(0.02)
         except TimeoutError:
             raise NoLeader("no leader confirmed the read in time") from None

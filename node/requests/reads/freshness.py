@@ -39,7 +39,7 @@ async def started(context: Context) -> None:
     """Give a node that has just started a moment to catch up, before anything is refused."""
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(_START_S):
-            while not context.has_caught_up:
+            while not (context.has_caught_up or context.fenced_by):
                 await asyncio.sleep(_POLL_S)
 
 
@@ -71,7 +71,10 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
     """
     access = context.access
     if not access.is_open and not context.has_caught_up and not access.is_root(secret):
-        await started(context)
+        if secret is not None:
+            await started(context)
+        elif context.fenced_by:
+            raise Problem("unauthenticated", "this node is fenced, and takes only the root token")
     try:
         return access.caller(secret)
     except Problem as problem:

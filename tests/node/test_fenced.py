@@ -1,0 +1,53 @@
+"""A fenced node never catches up or finds a leader, so no request waits for that."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from cute_logger.node.http import forward, request
+from cute_logger.node.requests.reads import freshness
+from cute_logger.storage.folder.node_mark import Succession
+
+from .conftest import DEADLINE_S, leading, node_config, serving
+
+RECORDS = "/v1/streams/s/records"
+ROOT = {"Authorization": "Bearer the-root-token"}
+
+
+@pytest.fixture(autouse=True)
+def root_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> str:
+    """The root token's file. Whatever waits, waits for longer than a test."""
+    for name in ("_START_S", "_SECOND_LOOK_S", "_DOUBT_S", "LEVEL_TIMEOUT_S"):
+        monkeypatch.setattr(freshness, name, 10 * DEADLINE_S)
+    monkeypatch.setattr(request, "LEVEL_TIMEOUT_S", 10 * DEADLINE_S)
+    monkeypatch.setattr(forward, "LEADER_WAIT_S", 10 * DEADLINE_S)
+    (tmp_path / "root").write_text("the-root-token")
+    return str(tmp_path / "root")
+
+
+async def test_a_fenced_node_answers_at_once(tmp_path: Path, root_file: str) -> None:
+    async with leading(node_config(tmp_path, root_token_file=root_file)) as node:
+        members = node.replica._engine.core.members
+        members.fenced_by = Succession(str(members.cluster_id), "new", "n2", "disk", 1, 1)
+        await node.until(lambda: node.replica.status.fenced_by is not None)
+        append = {"json": {"records": [{"value": "x"}]}, "params": {"timeout_ms": 60_000}}
+        for method, code, headers, options in (
+            ("GET", "unauthenticated", {}, {}),
+            ("GET", "not_ready", {"Authorization": "Bearer another"}, {}),
+            ("GET", "not_ready", ROOT, {}),
+            ("GET", "no_leader", ROOT, {"params": {"after": 10**6}}),
+            ("GET", "no_leader", ROOT, {"params": {"consistency": "linearizable"}}),
+            ("POST", "no_leader", ROOT, append),
+        ):
+            asked = node.refused(method, RECORDS, code, headers=headers, **options)
+            assert "is fenced" in (await asyncio.wait_for(asked, DEADLINE_S / 2))["detail"]
+
+
+async def test_who_shows_no_token_does_not_wait_for_a_start(tmp_path: Path, root_file: str) -> None:
+    async with serving(node_config(tmp_path, root_token_file=root_file)) as node:
+        async with asyncio.timeout(DEADLINE_S / 2):
+            await node.call("GET", "/livez", status=200)
+            await node.refused("GET", RECORDS, "unauthenticated")
