@@ -23,13 +23,17 @@ export class Problem extends Error {
   }
 }
 
+/** Whether the node has refused because it is fenced: then it takes only the root token. */
+export const isOfFence = (problem) => Boolean(problem?.detail?.includes("is fenced"));
+
 /** No node answered: whether the request was carried out is not known. */
 export class Unreachable extends Error {}
 
 export function knowNodes(cluster) {
   if (!isAway()) home = cluster.node;
   const reachable = cluster.nodes.filter((node) => node.http && node.id !== home);
-  others = reachable.map((node) => `${node.http}/`);
+  // The peers of a fenced node are fenced too, or belong to another cluster.
+  others = cluster.fenced_by ? [] : reachable.map((node) => `${node.http}/`);
 }
 
 export function isAway() {

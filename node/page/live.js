@@ -1,11 +1,12 @@
 // What the cluster is like at this moment. Asked for twice a second while somebody looks.
 
-import { get, knowNodes, locked } from "./api.js";
+import { get, isOfFence, knowNodes, locked } from "./api.js";
 import { rest, store, usePolled, useStore } from "./store.js";
 
 const PERIOD_MS = 500;
 const SEARCHING_MS = 200; // While nobody leads.
 const PATIENCE_MS = 1_000;
+const PATIENCE_AGAIN_MS = 3_000; // A node without a leader takes a second to refuse a token.
 const KEPT_MS = 30 * 60_000;
 
 /** `cluster`: the newest answer; `problem`: why there is no newer one. */
@@ -16,11 +17,13 @@ export const useCluster = () => useStore(live).cluster;
 export async function watch() {
   for (;;) {
     try {
-      const cluster = await get("v1/cluster", { timeoutMs: PATIENCE_MS });
+      const timeoutMs = live.get().problem ? PATIENCE_AGAIN_MS : PATIENCE_MS;
+      const cluster = await get("v1/cluster", { timeoutMs });
       knowNodes(cluster);
       locked.set(false);
       live.set({ cluster, problem: null });
     } catch (problem) {
+      if (isOfFence(problem)) locked.set(true);
       live.set({ ...live.get(), problem });
     }
     await rest(live.get().cluster?.leader ? PERIOD_MS : SEARCHING_MS);

@@ -1,8 +1,8 @@
 // The frame around all views, and which view is shown.
 
-import { HOME, hasToken, isAway, locked, useToken } from "./api.js";
+import { HOME, hasToken, isAway, isOfFence, locked, useToken } from "./api.js";
 import { live, watch } from "./live.js";
-import { Dot, Field, Guarded, Said } from "./parts.js";
+import { Dot, Field, Guarded, Runbook, Said } from "./parts.js";
 import { link, place } from "./router.js";
 import { useStore } from "./store.js";
 import { html, render, useEffect, useRef, useState } from "./vendor/preact.js";
@@ -49,7 +49,7 @@ function Page() {
     <${Renewed} state=${state} />
     <main id="main" ref=${main} tabindex="-1">
       ${isLocked
-        ? html`<${SignIn} />`
+        ? html`<${SignIn} isFenced=${isOfFence(state.problem)} />`
         : html`<${Guarded}
             key=${path.join("/")}
             draw=${() => html`<${Shown} path=${path.slice(1)} query=${query} />`}
@@ -126,18 +126,25 @@ function Renewed({ state: { cluster } }) {
   </div>`;
 }
 
-function SignIn() {
+function SignIn({ isFenced }) {
   const [token, setToken] = useState("");
   const submit = (event) => {
     event.preventDefault();
     useToken(token.trim());
   };
   return html`<form class="sign-in" onSubmit=${submit}>
-    <h1>This cluster asks for a token</h1>
-    <p>
-      ${hasToken() ? "The one you gave is not known, or has expired. " : ""}Whoever runs the cluster
-      makes one: <code>cute token create NAME</code>. This tab forgets it when it is closed.
-    </p>
+    ${isFenced
+      ? html`<h1>This node is fenced</h1>
+          <p>
+            Another cluster has replaced its own, and it takes only the root token.${" "}
+            <${Runbook} name="two-clusters" />
+          </p>`
+      : html`<h1>This cluster asks for a token</h1>
+          <p>
+            ${hasToken() ? "The one you gave is not known, or has expired. " : ""}Whoever runs the
+            cluster makes one: <code>cute token create NAME</code>. This tab forgets it when it is
+            closed.
+          </p>`}
     <${Field} label="Token">
       <input
         type="password"

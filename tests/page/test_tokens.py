@@ -11,10 +11,9 @@ import pytest_asyncio
 
 from support.browser import ONE_LOOP
 from support.processes import ProcessCluster, http
+from support.replaced import ROOT, replaced
 
 pytestmark = ONE_LOOP
-
-ROOT = "a-root-token-of-this-test"
 
 
 @pytest_asyncio.fixture(loop_scope="module")
@@ -59,6 +58,19 @@ async def test_the_page_asks_for_a_token_and_makes_others(cluster: ProcessCluste
     await tab.get_by_role("button", name="Revoke").click()
     await dialog.get_by_role("button", name="Revoke").click()
     await other.get_by_text("This cluster asks for a token").wait_for()
+
+
+async def test_a_fenced_node_says_so_and_asks_for_the_root_token(tmp_path: Path, visit) -> None:
+    async with replaced(tmp_path) as sites:
+        await sites.fence()
+        tab = await visit(sites.cluster.url("n1"))
+        await tab.get_by_role("heading", name="This node is fenced").wait_for()
+        await tab.evaluate("(token) => sessionStorage.setItem('cute-token', token)", sites.token)
+        await tab.reload()
+        await tab.get_by_role("heading", name="This node is fenced").wait_for()
+        await tab.get_by_role("textbox", name="Token").fill(ROOT)
+        await tab.get_by_role("button", name="Sign in").click()
+        await tab.get_by_text("n1 is fenced: another cluster has replaced this one.").wait_for()
 
 
 async def _listens(url: str) -> None:
