@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from operator import itemgetter
 from os import PathLike
 from time import monotonic
@@ -15,7 +15,7 @@ from ..answers.indexes import SearchPage
 from ..answers.log import LogPage
 from ..answers.streams import Page, stream_info_from
 from ..arguments import checked_count, checked_timeout, checked_token
-from ..errors import BatchTooLarge, CuteError, RecordTooLarge
+from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call
@@ -65,7 +65,14 @@ class Calls:
     async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
         """Return members, leader and progress as one node sees them: the leader, if it is known."""
         call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
-        info = await self._caller.call(call, self._attempts(timeout), cluster_from)
+        attempts = self._attempts(timeout)
+        info = await self._caller.call(call, attempts, cluster_from)
+        with suppress(Unavailable, ClusterUnreachable):
+            for _ in self._caller.urls[1:]:
+                if info.fenced_by is None:
+                    break
+                self._caller.leave_node()  # another address may lead to its successor
+                info = await self._caller.call(call, attempts, cluster_from)
         self._caller.learn(info)
         return info
 

@@ -70,7 +70,11 @@ class ClusterCaller:
         self._http = HttpPool(trust, token)
         self._framed = FramedPool(trust, token)
         self._backoff = Backoff()
-        self._watch = LeaderWatch(endpoints, self._cluster_at, self.learn)
+        self._watch = LeaderWatch(endpoints, self.cluster_at, self.learn)
+
+    @property
+    def urls(self) -> list[str]:
+        return self._endpoints.urls
 
     def go_on_for(self, parent: ClusterCaller) -> None:
         """Copy the session and the known nodes from the caller in the parent of a fork."""
@@ -327,7 +331,7 @@ class ClusterCaller:
         self._endpoints.learn(members, cluster.leader, cluster.term, cluster.applied_index)
         self.session.feature_level = max(self.session.feature_level, cluster.feature_level or 0)
 
-    async def _cluster_at(self, node: str, timeout_s: float) -> ClusterInfo | None:
+    async def cluster_at(self, node: str, timeout_s: float) -> ClusterInfo | None:
         """Return `node`'s view of the cluster, or None if it answers something else.
 
         Raises ConnectionError if it does not answer in time, or belongs to another cluster.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import suppress
 from dataclasses import asdict
 from time import monotonic
 from typing import Final
@@ -12,14 +13,17 @@ import click
 
 from ...client.answers.cluster import ClusterInfo, NodeInfo
 from ...client.calls.cluster import ClusterCalls
-from ...client.errors import ClusterUnreachable, NoLeader, Unavailable
-from .connect import json_option, on_loop, reaching, server_option
+from ...client.errors import ClusterUnreachable, CuteError, NoLeader, Unavailable
+from .connect import client_of, json_option, on_loop, reaching, server_option, urls_of
+from .health.findings import Survey, other_clusters
 from .health.quorum import Answer, may_stop
 from .output import Size, Span, in_words, print_json, print_result, print_table
 from .positions import seconds_type
 
 CATCH_UP_S: Final = 3.0
 """Longest wait of `can-stop` for nodes that are catching up."""
+ANSWER_S: Final = 1.0
+"""Longest wait of `status` for a node that the one asked does not hear."""
 LATE_MS: Final = 1_000
 """Time behind from which `status` names a voter; it always names learners."""
 COLUMNS: Final = (
@@ -49,13 +53,40 @@ def cluster() -> None:
 @json_option
 @on_loop
 async def status(server: str | None, as_json: bool) -> None:
-    """Show all nodes as the node asked sees them."""
+    """Show all nodes as the node asked sees them.
+
+    If the addresses lead to two clusters, this says so, and shows the one that has replaced the
+    other.
+    """
     async with reaching(ClusterCalls, server) as client:
         info = await client.cluster()
+    heard = {node.http for node in info.nodes if node.connected}
+    rest = [url for url in urls_of(server) if url not in heard]
+    views = zip(rest, await asyncio.gather(*map(_view_at, rest)), strict=True)
+    survey = Survey({url: view for url, view in views if view is not None} | {"": info}, {})
+    best = survey.best()
+    if info.cluster_id in best.replaces or (info.fenced_by and not best.fenced_by):
+        info = best
+    warnings = [finding.reason for finding in other_clusters(survey, info)]
     if as_json:
         print_json(asdict(info))
+        for warning in warnings:
+            click.echo(warning, err=True)
     else:
-        _print_status(info)
+        _print_status(info, warnings)
+
+
+class _OneNode(ClusterCalls):
+    async def view(self) -> ClusterInfo | None:
+        """Ask once, without retries, so that a node that is down delays nothing."""
+        with suppress(ConnectionError, CuteError):
+            return await self._caller.cluster_at(self._caller.urls[0], ANSWER_S)
+        return None
+
+
+async def _view_at(url: str) -> ClusterInfo | None:
+    async with client_of(_OneNode, url) as client:
+        return await client.view()
 
 
 @cluster.command(epilog="Example: cute cluster found --without n3 --server http://127.0.0.1:8101")
@@ -196,15 +227,13 @@ def _print_drained(node: str, leader: str, as_json: bool, *, is_drained: bool) -
     print_result({"id": node, "drained": is_drained, "leader": leader}, text, as_json=as_json)
 
 
-def _print_status(info: ClusterInfo) -> None:
+def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
     print(
         f"leader {info.leader or 'none'}, term {info.term}, commit index {info.commit_index}, "
-        f"feature level {info.feature_level}"
+        f"feature level {info.feature_level}, cluster {info.cluster_id or 'none'}"
     )
-    if info.fenced_by is not None:
-        print(f"{info.node} is fenced: cluster {info.fenced_by} has replaced {info.cluster_id}")
-    for node, cluster_id in info.other_clusters.items():
-        print(f"{node} runs as a node of another cluster, {cluster_id}")
+    for warning in warnings:
+        print(warning)
     for node, reason in info.waits_for.items():
         print(f"{info.node} waits for {node}: it {reason}")
     rows = [[in_words(cell) for cell in _row(node, info)] for node in info.nodes]

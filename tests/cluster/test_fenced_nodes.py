@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import json
+import shutil
 from pathlib import Path
 
 import pytest
 
 from cute_logger.client import AsyncClient, CuteError
+from support.command import Finished, cute_here
+from support.ports import free_ports
 from support.replaced import ROOT, replaced
+from support.two_sites import eventually
 
 
 async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: Path) -> None:
@@ -33,3 +38,36 @@ async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: P
             with pytest.raises(CuteError):
                 await asyncio.wait_for(anext(records), 60)
             assert (await anext(follower.tail("s"))).value == b"new"
+
+
+async def test_status_names_both_clusters_and_shows_the_new_one(tmp_path: Path) -> None:
+    async with replaced(tmp_path) as sites:
+        cluster, folder = sites.cluster, sites.cluster.data_of("n2")
+
+        async def run(*arguments: str) -> Finished:
+            both = {"CUTE_SERVER": ",".join(cluster.urls), "CUTE_TOKEN": ROOT}
+            return await cute_here("cluster", *arguments, **both)
+
+        async def status(part: str) -> str:
+            async def said() -> str:
+                text = (await run("status")).stdout.decode()
+                return text if part in text and text.startswith("leader n2") else ""
+
+            return str(await eventually(said, f"the status to say: {part}"))
+
+        shutil.copytree(folder, tmp_path / "learner")
+        port = cluster.raft["n2"]
+        sites.take_over(port=free_ports(1)[0])
+        text = await status("both take appends")
+        as_json = await run("status", "--json")
+        assert f"cluster {json.loads(as_json.stdout)['cluster_id']}" in text.splitlines()[0]
+        assert "two clusters answer" in as_json.stderr
+
+        cluster.kill("n2")
+        shutil.rmtree(folder)
+        (tmp_path / "learner").rename(folder)
+        sites.take_over(port=port)
+        await sites.until_fenced()
+        assert f"has replaced {sites.old}" in await status("n1 is fenced")
+        async with AsyncClient(cluster.urls, token=ROOT) as log:
+            assert (await log.cluster()).leader == "n2"

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, ClusterInfo
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.levels import NEWEST_LEVEL
 
@@ -40,15 +40,15 @@ class Replaced:
         await self.until_fenced()
 
     async def until_fenced(self) -> None:
-        async with (
-            AsyncClient(self.cluster.url("n1"), token=ROOT, timeout=120) as old,
-            AsyncClient(self.cluster.url("n2"), token=ROOT, timeout=120) as new,
-        ):
+        async def view(name: str) -> ClusterInfo:
+            # A client that is kept would learn of the other node, and go there.
+            async with AsyncClient(self.cluster.url(name), token=ROOT, timeout=120) as log:
+                return await log.cluster()
 
-            async def is_done() -> bool:
-                return bool((await old.cluster()).fenced_by and (await new.cluster()).leader)
+        async def is_done() -> bool:
+            return bool((await view("n2")).leader and (await view("n1")).fenced_by)
 
-            await eventually(is_done, "the fence")
+        await eventually(is_done, "the fence")
 
 
 @asynccontextmanager

@@ -65,7 +65,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         tried = "; ".join(f"{url}: {reason}" for url, reason in survey.failures.items())
         return [Finding("unreachable", f"no node answers: {tried}", _page(tried), is_down=True)]
     info = survey.best()
-    clusters = [*_clusters(survey, info)]
+    clusters = [*other_clusters(survey, info)]
     if info.fenced_by is not None:
         return clusters
     own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
@@ -89,7 +89,7 @@ def _is_foreign(view: ClusterInfo, info: ClusterInfo) -> bool:
     return None not in (view.cluster_id, info.cluster_id) and view.cluster_id != info.cluster_id
 
 
-def _clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
+def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     """Yield findings about nodes of other clusters than that of `info`, and about fenced ones."""
     others: dict[str | None, dict[str, ClusterInfo]] = {}
     for view in survey.views.values():
