@@ -25,7 +25,7 @@ LEARNERS_S = 2.0
 
 
 class Bootstrap:
-    """One node's view of its peers while connected is no leader."""
+    """One node's view of its peers while there is no leader."""
 
     def __init__(self, members: Members, is_connected: Callable[[str], bool]) -> None:
         self._members = members

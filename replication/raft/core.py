@@ -269,6 +269,11 @@ class RaftCore(Leading):
         missing = self.journal.bytes_between(progress.acked, self._wal.last_index)
         return missing <= CAUGHT_UP_BYTES
 
+    def _is_needed(self, node: Node) -> bool:
+        """Return whether appends wait for `node`, as they also do for a hand-over's target."""
+        is_target = self._handing_over is not None and self._handing_over.target == node
+        return is_target or super()._is_needed(node)
+
     def _may_be_promoted(self, peer: str) -> bool:
         """Return whether a learner has caught up, or keeps up: a far one always lacks bytes."""
         if self._is_caught_up(peer):

@@ -86,18 +86,20 @@ class Leading(Following):
         progress = self._progress.get(node)
         if not self.is_leader or progress is None or reply.term != self._term:
             return False
-        self._responded[node] = clock.now()
+        now = self._responded[node] = clock.now()
         progress.sequence = max(progress.sequence, reply.sequence)
         was_full, progress.is_full = progress.is_full, reply.is_full
         progress.is_short = reply.is_short
         if reply.success:
-            progress.acked = max(progress.acked, reply.next_index - 1)
+            has = reply.next_index - 1
+            if has > progress.acked or has == self._wal.last_index:
+                progress.kept_up_at = now
+            progress.acked = max(progress.acked, has)
             # A follower with a full disk drops entries: send them again.
             again = was_full or progress.is_full
             self._next[node] = max(0 if again else self._next[node], progress.acked + 1)
             self._count(node, progress)
             if progress.acked >= progress.round.end_index and node in self._learners:
-                now = clock.now()
                 progress.round = Round(self._wal.last_index, now, now - progress.round.began_at)
             self._kick = self._kick or self._next[node] <= self._wal.last_index
         elif reply.sequence > progress.rewound_at:
@@ -193,13 +195,14 @@ class Leading(Following):
 
     def _sendable(self, node: Node, start: int, progress: Progress) -> list[Entry]:
         journal = self.journal
-        if start > journal.last_index or progress.is_full:
+        if start > self._wal.last_index or progress.is_full:
             return []
-        if journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
+        is_under_way = start > progress.acked + 1
+        if is_under_way and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
             return []
         now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
         due = self._paced_at(progress.pace, now) if is_paced else now
-        if node in self._learners and start > progress.acked + 1:
+        if is_under_way and node in self._learners:
             # A near learner answers at once. A far one gets few large messages, as they are cheap.
             is_small = journal.bytes_between(start - 1, journal.last_index) < BATCH_BYTES
             due = max(due, progress.sent_at + GATHER_S) if is_small else due
@@ -214,14 +217,17 @@ class Leading(Following):
         return entries
 
     def _is_needed(self, node: Node) -> bool:
-        """Return whether commits wait for `node`: too few other voters answer and keep up."""
+        """Return whether appends wait for `node`: too few other voters keep up.
+
+        One whose disk is full or hangs still answers, and has all that is committed.
+        """
         if node not in self._counted:
             return False
         horizon = clock.now() - self.timing.election_timeout_s_min
+        others = (self._progress[other] for other in self._counted & self._connected - {node})
         able = sum(
-            self._responded[other] > horizon and self._progress[other].acked >= self._commit
-            for other in self._counted & self._connected
-            if other != node
+            each.kept_up_at > horizon and each.acked >= self._commit and not each.is_full
+            for each in others
         )
         return not self._quorum(1 + able)
 

@@ -46,6 +46,8 @@ class Progress:
     """True if the follower's disk is below its reserve."""
     is_full: bool = False
     """True if the follower's disk is full: it gets heartbeats only."""
+    kept_up_at: float = float("-inf")
+    """Time at which the follower last acknowledged new entries, or the whole log."""
     sent_at: float = float("-inf")
     """Time at which entries were last sent to the follower."""
     pace: Pace = field(default_factory=Pace)
