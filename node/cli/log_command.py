@@ -13,7 +13,7 @@ from msgspec.structs import astuple
 
 from ...client import Record
 from ...common.headers import from_stored
-from ...replication.engine.fenced_folder import fence_of, is_unshared
+from ...replication.engine.fenced_folder import fence_of
 from ...replication.inspection.dump import Dump, Row, Selection, UnknownName
 from ...replication.inspection.export import records
 from ...replication.inspection.verification import Verification
@@ -97,9 +97,9 @@ def export(path: str, stream: str, unshared: bool) -> None:
     """
     with _opened(path) as folder:
         exported = 0
-        is_wanted = is_unshared(fence_of(folder)) if unshared else lambda _: True
+        fence = fence_of(folder) if unshared else None
         try:
-            for told_as, record in records(folder, stream, is_wanted):
+            for told_as, record in records(folder, stream, fence):
                 exported += 1
                 offset, timestamp, key, value, headers = astuple(record)
                 shown = Record(value, key, from_stored(headers), timestamp, offset)

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from itertools import chain, filterfalse
+from itertools import chain
 
 from ...storage.batches.batch import Batch
 from ...storage.errors import CorruptBatch
@@ -17,6 +17,7 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from ...storage.segments.names import STORE_SUFFIX, generation_of
 from ...storage.segments.store import Store
 from ..config import ReplicaConfig
+from ..inspection.export import shared_until
 from ..snapshots.staging import keep_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
 from .recovery import Recovered, open_folder
@@ -38,7 +39,12 @@ class Rejoined:
 
 def fence_of(folder: StoppedFolder) -> Succession:
     """Return the succession that has fenced the folder's node. Raises NotConfirmed."""
-    fence = _fence(folder)
+    fence, mark = _fence(folder), folder.mark
+    if fence is None and mark is not None and mark.is_repairing and mark.cluster_id:
+        raise NotConfirmed(
+            f"{folder.path} is not fenced: it has been passed to cluster {mark.cluster_id} "
+            "already, or is being repaired. Start it"
+        )
     if fence is None:
         raise NotConfirmed(
             f"{folder.path} is not fenced: if its cluster was replaced, let the node run until it "
@@ -58,11 +64,6 @@ def _fence(folder: StoppedFolder) -> Succession | None:
     if mark is None or not isinstance(mark.fence, Succession):
         return None
     return mark.fence if mark.cluster_id in (None, mark.fence.old_cluster_id) else None
-
-
-def is_unshared(fence: Succession) -> Callable[[Batch], bool]:
-    """Return a test for the old cluster's batches that the new one does not have."""
-    return lambda batch: not fence.shares(batch.index, batch.term)
 
 
 def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str:
@@ -126,8 +127,8 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
     for name, stream in sorted(recovered.machine.streams.items()):
         shared_end = stream.log_start_offset
         for segment in reversed(_segments(files, recovered.folder.stream_folder(stream.id))):
-            batches = filterfalse(is_unshared(fence), _batches(files, segment))
-            if end := max((batch.next_offset for batch in batches), default=0):
+            ends = (shared_until(fence, stream, batch) for batch in _batches(files, segment))
+            if end := max(ends, default=0):
                 shared_end = max(shared_end, end)
                 break
         if shared_end < stream.next_offset:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import dropwhile, takewhile
 
 from ...storage.batches.batch import Batch
@@ -10,6 +10,7 @@ from ...storage.batches.link import is_link, resolved, source_of
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import Damaged
 from ...storage.folder import checkpoint
+from ...storage.folder.node_mark import Succession
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.log_scan import FilePart, LogScan
 from ...storage.inspection.stopped_folder import StoppedFolder
@@ -19,15 +20,16 @@ from ..partitions import partitions_of
 from ..state import sections
 from ..state.machine import StateMachine
 from ..state.recent import Recent
+from ..state.stream import Stream
 from .dump import UnknownName
 from .survey import log_behind, replay
 
 
 def records(
-    folder: StoppedFolder, name: str, is_wanted: Callable[[Batch], bool] = lambda _: True
+    folder: StoppedFolder, name: str, fence: Succession | None = None
 ) -> Iterator[tuple[str | None, StoredRecord]]:
     """Yield the records up to the end of the log, whether or not a majority had them. With each
-    comes its partition, if the stream has several.
+    comes its partition, if the stream has several. With a `fence`: only what the new cluster lacks.
 
     Blocks, and needs memory for the log behind the checkpoint. Raises UnknownName, Damaged at the
     first record that cannot be read, and other StorageErrors.
@@ -59,12 +61,31 @@ def records(
     names = partitions_of(machine.streams, name)
     for stream in [machine.streams[each] for each in names]:
         told_as, start = stream.name if len(names) > 1 else None, stream.log_start_offset
-        kept = (each for each in batches_of(stream.id) if each.next_offset > start)
-        for stored in filter(is_wanted, kept):
+        for stored in batches_of(stream.id):
+            if fence is not None:
+                start = max(start, shared_until(fence, stream, stored))
+            if stored.next_offset <= start:
+                continue
             for batch in linked(stored) if is_link(stored) else [stored]:
                 yield from ((told_as, record) for record in batch.records_from(start))
     if damages:
         raise Damaged(folder.wal_folder, 0, damages[0])
+
+
+def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
+    """Return the offset up to which the new cluster has an old one's batch; 0 if it has none of it.
+
+    Compaction merges batches from before and after the take-over. Their places tell the Raft
+    indexes, and the stream's epochs the terms. Raises CorruptBatch.
+    """
+    if fence.shares(batch.index, batch.term):
+        return batch.next_offset
+    terms = stream.epochs.terms
+    if not terms or terms[0].term > fence.last_term:
+        return 0
+    by_index = max((end for end, at, _ in batch.places() if at <= fence.last_index), default=0)
+    end = min([by_index, *(each.offset for each in terms if each.term > fence.last_term)])
+    return end if end > batch.base_offset else 0
 
 
 def _of_files(

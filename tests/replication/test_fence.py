@@ -6,6 +6,7 @@ The simulator's mode `sites` has the fence under partitions, restarts and power 
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 from contextlib import closing
 from pathlib import Path
@@ -13,7 +14,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cute_logger.replication.config import ReplicaConfig
+from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.fenced_folder import fence_in, overrule, rejoin
 from cute_logger.replication.engine.forced_recovery import NotConfirmed, bootstrap_anew, force
 from cute_logger.replication.engine.recovery import open_folder
@@ -23,8 +24,11 @@ from cute_logger.replication.raft.fence import heed
 from cute_logger.replication.raft.members import Config, Member, Members, succeeding
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.types import Append
+from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.node_mark import Succession
+from support.command import cute_here
 from support.replicas import Cluster, MakeCluster, append_of, until
 
 TAKEN_OVER = Succession("old", "new", "n4", "disk of n4", 10, 1)
@@ -71,9 +75,11 @@ def test_a_cluster_fences_all_before_it_and_no_other() -> None:
     assert not heed(members, "n5", TAKEN_OVER)
 
 
-async def with_copy(make_cluster: MakeCluster, *values: bytes) -> tuple[Cluster, str]:
+async def with_copy(
+    make_cluster: MakeCluster, *values: bytes, limits: Limits | None = None
+) -> tuple[Cluster, str]:
     """A cluster whose learner n4 has these records, and is down; and the cluster's id."""
-    cluster = await make_cluster()
+    cluster = await make_cluster(limits=limits)
     await cluster.start_new("n4")
     leader = await cluster.leader()
     await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
@@ -162,6 +168,8 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
         overrule(n1, old)
     assert fence_in(n1).new_cluster_id == new.status.cluster_id
     assert (rejoin(n1, discards=True).discarded, rejoin(n3).discarded) == ({"s": 1}, {})
+    with pytest.raises(NotConfirmed, match="has been passed to cluster"):
+        rejoin(n1, discards=True)
     cluster.initial_members.append("n4")
     new._engine.background.persistence.renew()
     for name in ("n1", "n3"):
@@ -170,6 +178,38 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
         await new.members.add(name, cluster.addresses[name], "learner", timeout_s=60)
         assert await cluster.values(name) == [*shared, b"new"]
         assert 0 < fetching.fetched_bytes < 100_000
+
+
+async def test_what_is_unshared_is_told_apart_within_a_compacted_batch(
+    make_cluster: MakeCluster,
+) -> None:
+    """Imported again, a shared record would undo what the new cluster has for its key since."""
+    cluster, old = await with_copy(make_cluster, limits=Limits(compaction_period_s=0.05))
+
+    async def append(*keys: int) -> None:
+        for key in keys:
+            made = Append("t", encode_records([Record(bytes(300), b"%d" % key)]), 1, 300)
+            await (await cluster.leader()).writes.append(made, timeout_s=60)
+
+    await cluster.start("n4")
+    config = {"segment.bytes": 4000, "min.cleanable.dirty.ratio": "0.1"}
+    await (await cluster.leader()).writes.create_stream("t", config, timeout_s=60)
+    await append(0, 0, 1, 2)
+    await cluster.values("n4", "t")
+    await cluster.stop("n4")
+    await append(*range(3, 15))
+    await cluster.stop((await cluster.leader()).id)
+    leader = await cluster.leader()
+    await leader.writes.alter_stream("t", {"cleanup.policy": "compact"}, timeout_s=60)
+    folder = cluster.folder_of(leader.id)
+    await until(lambda: [*folder.glob("streams/*/*-1.log")], "a compacted segment")
+    await take_over(cluster, old)
+    await cluster.stop()
+
+    done = await cute_here("log", "export", str(folder), "--stream", "t", "--unshared")
+    assert [json.loads(line)["offset"] for line in done.stdout.splitlines()] == [*range(4, 16)]
+    with pytest.raises(NotConfirmed, match="lacks: 12 of t"):
+        rejoin(str(folder))
 
 
 async def test_a_fenced_node_can_become_a_cluster_of_its_own(make_cluster: MakeCluster) -> None:
