@@ -102,7 +102,7 @@ function troublesOf(cluster) {
   const versions = new Set(cluster.nodes.map((node) => node.version).filter(Boolean));
   const found = Object.entries(cluster.other_clusters ?? {}).map(([node, id]) => ({
     title: `${node} runs as a node of another cluster.`,
-    advice: `That is ${id}. Keep clients away from it; stop it, or let it join this one.`,
+    advice: `That cluster's id is ${id}. Stop the node, or let it join this one.`,
     runbook: "two-clusters",
   }));
   for (const node of cluster.nodes) {

@@ -13,6 +13,7 @@ export function Picture({ cluster, members, isOld }) {
     ...node,
     colour: `node-${(place % 7) + 1}`,
     isHeard: isHeard(node, cluster),
+    isFenced: Boolean(cluster.fenced_by) && node.id === cluster.node,
     lag: lagOf(node, cluster, members),
   }));
   const leader = nodes.find((node) => node.id === cluster.leader);
@@ -40,7 +41,8 @@ export function Picture({ cluster, members, isOld }) {
 
 /** What a node has not got yet: only the leader knows. */
 function lagOf(node, cluster, members) {
-  const view = members.get(cluster.leader)?.cluster;
+  // The page's own node is asked more often than the others.
+  const view = cluster.node === cluster.leader ? cluster : members.get(cluster.leader)?.cluster;
   if (!view || view.leader !== cluster.leader || node.id === cluster.leader) return null;
   const seen = view.nodes.find((each) => each.id === node.id);
   if (seen?.match_index == null) return null;
@@ -81,6 +83,7 @@ const Fact = ({ name, alarm, children }) =>
 
 function roleOf(node, isLeader) {
   if (!node.isHeard) return html`<${Dot} level="bad" />Not heard`;
+  if (node.isFenced) return html`<${Dot} level="bad" />Fenced`;
   if (isLeader) return html`<${Dot} level="good" />Leader`;
   return html`<${Dot} level="good" />${node.role === "learner" ? "Learner" : "Follower"}
     ${node.drained && ", drained"}`;
