@@ -7,6 +7,7 @@
   there are others: it is probed in the background, and comes back when it answers.
 - Probes also measure distance. What any node can answer goes to a far one only if no near one will
   do. A node is far once several probes have said so: a single slow answer may be a busy moment.
+  A node that is catching up comes last however near it is: its reads are old, or wait.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ LEARN_S_IN_TROUBLE = 5.0
 """Interval of that refresh after a node failed, or an unknown one was named as the leader."""
 FAR_S = 0.01
 """Time by which a far node's quickest probe exceeds twice that of the nearest node."""
+BEHIND_MS = 2_000
+"""Age of the oldest entry that a node lacks, from which it counts as catching up."""
 PROBES_SURE = 3
 """Number of probes before a node counts as far; as many of the newest are remembered."""
 
@@ -41,6 +44,8 @@ class _Endpoint:
     failures: int = 0
     is_lonely: bool = False
     """True if the node knew no leader when last asked: it may have been removed, and be stale."""
+    is_behind: bool = False
+    """True if the node was catching up when last probed."""
     is_probed: bool = False
     """True once a first probe has been sent."""
     probes_s: tuple[float, ...] = ()
@@ -86,9 +91,9 @@ class Endpoints:
     def candidates(self, *, leader_first: bool) -> list[str]:
         """Return the URLs to ask, best first: all that are not set aside, or else every one.
 
-        The order is: the leader if wanted and known, nodes that know a leader, near nodes, the node
-        that answered last, members before unlisted nodes, then the order given. Among nodes that
-        are set aside, the one whose probe is due soonest comes first.
+        The order is: the leader if wanted and known, nodes that know a leader, nodes that keep up,
+        near nodes, the node that answered last, members before unlisted nodes, then the order
+        given. Among nodes that are set aside, the one whose probe is due soonest comes first.
         """
         leader = self._leader_url if leader_first else None
         members = self._url_of.values()
@@ -97,7 +102,7 @@ class Endpoints:
             url = endpoint.url
             due = endpoint.ask_at if endpoint.is_aside else 0.0
             is_next_best = url in self._far, url != self._preferred, url not in members
-            return (due, url != leader, endpoint.is_lonely, *is_next_best)
+            return (due, url != leader, endpoint.is_lonely, endpoint.is_behind, *is_next_best)
 
         known = self._endpoints.values()
         usable = [endpoint for endpoint in known if not endpoint.is_aside]
@@ -166,9 +171,10 @@ class Endpoints:
                 endpoint.failures = 0
                 endpoint.is_aside = False
 
-    def measured(self, url: str, taken_s: float) -> None:
-        """Note the time that the node at `url` took to answer a probe."""
+    def measured(self, url: str, taken_s: float, behind_ms: int = 0) -> None:
+        """Note the time that the node at `url` took to answer a probe, and how far it is behind."""
         if endpoint := self._endpoints.get(url):
+            endpoint.is_behind = behind_ms >= BEHIND_MS
             endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_SURE:]
             self._find_far()
 
@@ -227,7 +233,7 @@ class Endpoints:
 
     def due(self, now: float) -> list[str]:
         """Return the URLs to probe now: those whose time aside is over, those whose distance is
-        unsure, and one of the others if the list of members is due for a refresh.
+        unsure, and, if the list of members is due for a refresh, those behind and one other.
 
         Nodes take turns with the refresh: a removed node does not know the members that came later.
         """
@@ -236,6 +242,7 @@ class Endpoints:
         is_in_trouble = self._is_in_trouble or self._leader not in self._url_of
         if now >= self._learnt_at + (LEARN_S_IN_TROUBLE if is_in_trouble else LEARN_S):
             self._learnt_at, self._is_in_trouble = now, False
+            due += [each.url for each in known if each.is_behind and not each.is_aside]
             usable = [endpoint.url for endpoint in known if not endpoint.is_aside]
             due += usable[self._turn % len(usable) :][:1] if usable else []
             self._turn += 1

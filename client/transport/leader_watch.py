@@ -181,7 +181,8 @@ class LeaderWatch:
         now = self._heard_at[node] = monotonic()
         is_lonely = info is not None and info.leader is None
         self._endpoints.is_there(node, now, is_lonely=is_lonely)
-        self._endpoints.measured(node, now - began)
+        own = [each.behind_ms or 0 for each in info.nodes if each.id == info.node] if info else []
+        self._endpoints.measured(node, now - began, max(own, default=0))
         if info is not None:
             self._learn(info)
             gone = [each.id for each in info.nodes if (each.last_seen_ms or 0) >= UNHEARD_MS]

@@ -245,7 +245,9 @@ class Status:
             match = core.match_index(node)
             silences_s = (core.last_seen_s(node), reports.silence_s(node))
             seen_s = min((each for each in silences_s if each is not None), default=None)
-        behind = self._engine.background.lag.behind(node)
+        lag = self._engine.background.lag
+        is_follower = node == self._config.id and self.leader_id not in (None, node)
+        behind = lag.own if is_follower else lag.behind(node)
         return NodeStatus(
             id=node,
             http=self._http_of(node),

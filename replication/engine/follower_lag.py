@@ -1,8 +1,8 @@
 """How far each member's copy is behind: what would be lost if only that member were left.
 
 Every node notes when entries were committed and how far the others have got, so that a new leader
-can speak for a member that has been cut off since before its election. A node that has started
-since then learns both from the leader's reports.
+can speak for a member that has been cut off since before its election. A node that was away
+meanwhile learns both from the leader's reports.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ MARKS_MAX = 4096
 """Number of marks at which they are thinned out; a year of them then takes about half as many."""
 PRECISION = 0.01
 """Share by which thinning may make a copy seem older than it is."""
+LATE_S = 1.0
+"""Time by which a mark has to be later than the leader's to be corrected."""
 
 
 class Mark(NamedTuple):
@@ -33,23 +35,23 @@ class FollowerLag:
     def __init__(self, core: RaftCore) -> None:
         self.fetched_bytes: int | None = None
         """Bytes of a snapshot that this node has fetched so far; None if it fetches none."""
+        self.own: Behind | None = None
+        """What this node lacked, by the newest report of a leader."""
         self._core = core
         self._marks: list[Mark] = []
-        self._commit = core.commit_index()
+        self._commit = core.applied_index()
         """Raft index up to which there are marks."""
-        self._bytes = 0
-        """Bytes of the entries that were committed since this node started."""
+        self._bytes = core.applied_bytes
+        """The core's count of bytes at that index."""
         self._has: dict[str, int] = {}
         """Raft index up to which each peer was last known to have the log."""
 
     def poll(self, now: float) -> None:
-        """Note the entries committed since the last call."""
+        """Note the entries that were committed and applied since the last call."""
         core = self._core
-        commit = core.commit_index()
-        if commit > self._commit:
+        if core.applied_bytes > self._bytes:
             self._marks.append(Mark(self._commit + 1, now, self._bytes))
-            self._bytes += core.journal.bytes_between(self._commit, commit)
-            self._commit = commit
+            self._commit, self._bytes = core.applied_index(), core.applied_bytes
             if len(self._marks) >= MARKS_MAX:
                 self._marks = _thinned(self._marks, now)
 
@@ -65,8 +67,7 @@ class FollowerLag:
         in_log = core.journal.bytes_between(has, core.commit_index())
         if has >= self._commit or not self._marks:
             return Behind(has, 0, in_log)
-        place = bisect_right(self._marks, has + 1, key=attrgetter("first_index"))
-        mark = self._marks[max(place - 1, 0)]
+        mark = self._marks[max(self._marks_until(has + 1) - 1, 0)]
         is_in_log = has >= core.journal.base_index
         size = in_log if is_in_log else max(in_log, self._bytes - mark.bytes_before)
         return Behind(has, int((clock.now() - mark.at) * 1000), size)
@@ -84,15 +85,26 @@ class FollowerLag:
         """Take in that part of a peer's report."""
         core = self._core
         self._has[peer] = reach.has_index
+        self.own = reach.behind.get(core.node_id, self.own)
         for node, behind in reach.behind.items():
             if core.members.newest.get(node) is None:
                 continue
             self._has[node] = behind.has_index
-            first = self._marks[0].first_index if self._marks else self._commit + 1
             # Before this node has caught up, its count of bytes lacks what the leader's has.
-            if behind.has_index + 1 < first and behind.ms and core.synced:
+            if behind.has_index < self._commit and behind.ms and core.synced:
                 at = clock.now() - behind.ms / 1000
-                self._marks.insert(0, Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
+                self._date_back(Mark(behind.has_index + 1, at, self._bytes - behind.bytes))
+
+    def _marks_until(self, index: int) -> int:
+        """Return the number of marks that begin at or before a Raft index."""
+        return bisect_right(self._marks, index, key=attrgetter("first_index"))
+
+    def _date_back(self, told: Mark) -> None:
+        """Take a leader's mark, if this node has none for that entry or has only seen it late."""
+        count = self._marks_until(told.first_index)
+        if not count or self._marks[count - 1].at > told.at + LATE_S:
+            earlier = (mark._replace(at=min(mark.at, told.at)) for mark in self._marks[:count])
+            self._marks[:count] = [*earlier, told]
 
 
 def _thinned(marks: list[Mark], now: float) -> list[Mark]:

@@ -59,6 +59,8 @@ class Following(Elections):
         """True below the disk's reserve. The leader takes no appends unless a majority has room."""
         self.disk_is_full = False
         """True while the disk is too full to accept entries."""
+        self.applied_bytes = 0
+        """Size of the entries that were applied since the start."""
         self._agreed = (0, 0)
         """A term, and the Raft index up to which this log is known to match that leader's."""
         self._patience_s = 0.0
@@ -248,6 +250,7 @@ class Following(Elections):
             self.members.settle(entry.index)
         result = self.machine.apply(entry.index, entry.term, command)
         self._applied = entry.index
+        self.applied_bytes += len(payload)
         self._was_applied(entry.index, result)
 
     def _was_applied(self, index: int, result: Any) -> None:

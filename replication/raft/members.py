@@ -304,11 +304,11 @@ class Members:
 
     def truncate(self, from_index: int) -> bool:
         """Drop the configs from that Raft index on; return whether there were any."""
-        before = len(self._history)
+        if not self._history or self._history[-1][0] < from_index:
+            return False
         self._history = [each for each in self._history if each[0] < from_index]
-        has_changed = len(self._history) < before
-        self.changes += has_changed
-        return has_changed
+        self.changes += 1
+        return True
 
     def settle(self, index: int) -> None:
         """Drop the configs before the applied one at `index`: no truncation can bring them back."""

@@ -221,6 +221,21 @@ def test_reads_go_to_a_near_node_and_writes_to_the_leader() -> None:
     assert endpoints.candidates(leader_first=False) == [far, near], "it is too far behind"
 
 
+def test_a_near_node_that_catches_up_gets_no_reads_until_it_has() -> None:
+    far, near = "http://far:1", "http://near:1"
+    endpoints = Endpoints([near, far])
+    endpoints.due(0.0)
+    for _ in range(3):
+        endpoints.measured(near, 0.002, behind_ms=300_000)
+        endpoints.measured(far, 0.2)
+    endpoints.answered(near, "n1")
+    assert endpoints.candidates(leader_first=False) == [far, near]
+    assert not endpoints.has_nearer(far)
+    assert all(near in endpoints.due(now) for now in (30.0, 60.0))
+    endpoints.measured(near, 0.002, behind_ms=200)
+    assert endpoints.candidates(leader_first=False) == [near, far]
+
+
 def test_one_quick_answer_shows_that_a_node_is_near() -> None:
     busy, other = "http://busy:1", "http://other:1"
     endpoints = Endpoints([busy, other])

@@ -9,17 +9,18 @@ import pytest
 from cute_logger.replication.config import Limits
 from cute_logger.replication.raft import leading
 from cute_logger.replication.raft.messages import Reach
+from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.snapshots.neighbours import PATIENCE_S, SHUN_S, Distant, Neighbours
-from support.replicas import MakeCluster, until
+from support.replicas import Cluster, MakeCluster, append_of, until
 
 MIB = 1 << 20
 
 
-async def test_catch_up_by_the_log_is_paced_unless_commits_wait_for_it(
+async def with_paced_voter(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """At one byte a second only the first window gets through, and what is appended since."""
+) -> tuple[Cluster, Replica, str, str]:
+    """A cluster, its leader, a voter that catches up at one byte a second, and the third one."""
     monkeypatch.setattr(leading, "WINDOW_BYTES", MIB // 4)
     monkeypatch.setattr(leading, "BATCH_BYTES", MIB // 16)
     cluster = await make_cluster(limits=Limits(log_catchup_bytes_per_s=1))
@@ -32,8 +33,16 @@ async def test_catch_up_by_the_log_is_paced_unless_commits_wait_for_it(
     core = leader._engine.core
     await until(lambda: clock.now() + 10 < core._resume_at < math.inf, "a pause")
     assert (core.match_index(slow) or 0) < last.index
+    return cluster, leader, slow, other
+
+
+async def test_catch_up_by_the_log_is_paced_unless_commits_wait_for_it(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, leader, _, other = await with_paced_voter(make_cluster, monkeypatch)
+    committed = leader.status.applied_index
     await cluster.stop(other)
-    assert (await cluster.append(b"needs the slow one")).index > last.index
+    assert (await cluster.append(b"needs the slow one")).index > committed
 
 
 def test_a_near_node_is_asked_or_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,3 +67,32 @@ def test_a_near_node_is_asked_or_waited_for(monkeypatch: pytest.MonkeyPatch) -> 
     assert near.source("n4", 50) == "n1"
     peers["n4"] = Distant(0.005, None)
     assert near.source("n4", 50) == "n4", "the leader is near enough"
+
+
+async def test_a_follower_knows_that_it_is_behind(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It hears the leader all the time, so nothing else would keep clients' reads away from it."""
+    cluster, _, slow, _ = await with_paced_voter(make_cluster, monkeypatch)
+    status = cluster.running[slow].status
+    await until(lambda: any(n.behind_ms for n in status.cluster().nodes if n.id == slow), "a word")
+
+
+@pytest.mark.parametrize("trouble", ["is full", "hangs", "hands over"])
+async def test_a_voter_is_not_paced_while_appends_wait_for_it(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trouble: str
+) -> None:
+    """The third voter answers and has all that is committed, but that is of no use."""
+    cluster, leader, slow, other = await with_paced_voter(make_cluster, monkeypatch)
+    core, engine = leader._engine.core, cluster.running[other]._engine
+    if trouble == "hands over":
+        assert core.hand_over(slow)
+        await until(lambda: cluster.running[slow].status.is_leader, "the hand-over", 30)
+        return
+    with monkeypatch.context() as patch:
+        if trouble == "is full":
+            patch.setattr(engine.background.capacity, "is_full", lambda: True)
+            await until(lambda: core._progress[core._node(other)].is_full, "the leader to know")
+        else:
+            patch.setattr(engine.core.gate, "release", lambda: None)
+        await leader.writes.append(append_of(b"needs the slow one"), timeout_s=30)

@@ -64,6 +64,28 @@ async def test_every_leader_knows_what_a_silent_learner_lacks(make_cluster: Make
     await until(lambda: (seen(leader).behind_ms, seen(leader).behind_bytes) == (0, 0), "catch-up")
 
 
+async def test_a_voter_that_crashed_does_not_take_old_entries_for_new(
+    make_cluster: MakeCluster,
+) -> None:
+    """Its checkpoint is older than the cut, so it commits the entries since then once more."""
+    cluster = await with_learner(make_cluster)
+    await cluster.crash("n4")
+    await cluster.append(b"lost")
+    leader = await cluster.leader()
+    await until(lambda: (seen(leader).behind_ms or 0) > 2_500, "the copy to age")
+    name = next(each for each in cluster.running if each != leader.id)
+    await cluster.crash(name)
+    restarted_at = clock.now()
+    await cluster.start(name)
+    lag, has = cluster.running[name]._engine.background.lag, seen(leader).match_index or 0
+
+    def remembers() -> bool:
+        marks = [mark for mark in lag._marks if mark.first_index <= has + 1]
+        return bool(marks) and marks[-1].at < restarted_at
+
+    await until(remembers, "the leader's report", 20)
+
+
 async def test_a_node_without_a_leader_counts_from_the_last_one(make_cluster: MakeCluster) -> None:
     began = time.monotonic()
     cluster = await with_learner(make_cluster)
@@ -85,12 +107,15 @@ def test_a_long_cut_takes_bounded_memory_and_stays_precise(monkeypatch: pytest.M
     core: Any = SimpleNamespace(
         node_id="n1",
         is_leader=False,
+        applied_bytes=0,
+        applied_index=lambda: state.commit,
         commit_index=lambda: state.commit,
         match_index=lambda peer: state.acked,
         journal=SimpleNamespace(base_index=0, bytes_between=lambda low, high: 100 * (high - low)),
     )
     lag = FollowerLag(core)
     for state.commit in range(1, 172_801):
+        core.applied_bytes += 100
         lag.poll(clock.now())
     assert len(lag._marks) < MARKS_MAX
     core.is_leader = True

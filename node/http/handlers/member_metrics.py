@@ -78,7 +78,7 @@ def followers(status: ClusterStatus) -> Iterator[Metric]:
         labels=("peer",),
     )
     for node in status.nodes:
-        if node.behind_ms is not None and node.behind_bytes is not None:
+        if node.id != status.node and node.behind_ms is not None and node.behind_bytes is not None:
             seconds.add_metric((node.id,), node.behind_ms / 1000)
             size.add_metric((node.id,), node.behind_bytes)
     yield seconds
