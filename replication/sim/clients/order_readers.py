@@ -55,7 +55,7 @@ class OrderReader:
         until = applied if follows else rng.randint(after, applied)
         with suppress(NotReady, Overtaken, Unreadable):
             found, after, until = await self._page(process, after, until, is_down=is_down)
-            gaps = await process.reads.order.gaps(self._patterns, after)
+            gaps = await process.reads.order.gaps(self._patterns, after, until)
             self._check_gaps(node, process, after, gaps)
             await self._check_page(node, process, found, gaps, after, until)
             if follows:
@@ -114,7 +114,7 @@ class OrderReader:
         streams = {each.id: each for each in process.recovered.machine.streams.values()}
         for gap in gaps:
             number = _number_of(gap)
-            if number in checks.order.early or checks.keyed.knows(number):
+            if number in checks.order.early | checks.order.moved or checks.keyed.knows(number):
                 continue
             last = checks.order.between(self._patterns, max(after, gap.through - 1), gap.through)
             if not any(each.stream_id == number and _is_removed(streams, each) for each in last):
