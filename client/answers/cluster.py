@@ -58,8 +58,8 @@ class NodeInfo:
     settings: dict[str, int] | None = None
     """Node settings that should be equal on all nodes, by name; in ms or bytes."""
     behind_ms: int | None = None
-    """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader knows it of
-    the others, also of a silent one. A follower knows its own, from the leader's last report.
+    """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader knows it
+    of the others, also of a silent one. A follower knows its own, from the leader's last report.
     """
     behind_bytes: int | None = None
     """Size of the committed entries that the node lacks; known like `behind_ms`."""

@@ -62,8 +62,7 @@ def records(
     for stream in [machine.streams[each] for each in names]:
         told_as, start = stream.name if len(names) > 1 else None, stream.log_start_offset
         for stored in batches_of(stream.id):
-            if fence is not None:
-                start = max(start, shared_until(fence, stream, stored))
+            start = max(start, shared_until(fence, stream, stored) if fence else 0)
             if stored.next_offset <= start:
                 continue
             for batch in linked(stored) if is_link(stored) else [stored]:
