@@ -10,6 +10,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.codec import CODEC_KAFKA
+from ...storage.batches.kafka import kept_kafka_batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
 from ...storage.indexes.leapfrog import Run
@@ -57,7 +59,12 @@ class Newest:
             if batch.base_offset > end or batch.size > room:
                 break
             try:
-                body = batch.unpacked(room)
+                if batch.codec != CODEC_KAFKA:
+                    body = batch.unpacked(room)
+                elif kept_kafka_batch(batch.body).compression:
+                    break  # its size is unknown, and beyond a limit it unpacks to placeholders
+                else:
+                    body = batch.unpacked()
                 records += batch.records_from(end, body)
             except CorruptBatch:  # also if it unpacks to too much
                 break

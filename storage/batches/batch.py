@@ -124,7 +124,8 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     def unpacked(self, bytes_max: int = BODY_BYTES_MAX) -> Buffer:
         """Return the decompressed body.
 
-        Raises CorruptBatch; its subclass UnpacksTooLarge if the body is above `bytes_max`.
+        Raises CorruptBatch; its subclass UnpacksTooLarge if the body is above `bytes_max`. A Kafka
+        batch gives placeholders instead (`kafka.py`).
         """
         return unpack(self.codec, self.body, bytes_max)
 

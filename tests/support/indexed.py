@@ -29,6 +29,8 @@ from cute_logger.replication.state.commands import (
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.types import AskedItems
 from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.kafka import parse_kafka_batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.folder.data_folder import DataFolder
@@ -101,6 +103,12 @@ class Indexed:
     def append(self, *records: Record) -> None:
         batch = self.applied.batch(*[b""] * len(records))
         self.applied(msgspec.structs.replace(batch, body=encode_records(list(records))))
+        self._write()
+
+    def append_kafka(self, data: bytes) -> None:
+        """Append a batch as one of Kafka's clients has sent it."""
+        batch = self.applied.batch(*[b""] * parse_kafka_batch(data).count)
+        self.applied(msgspec.structs.replace(batch, body=data, codec=CODEC_KAFKA))
         self._write()
 
     def trim(self, before: int) -> None:
