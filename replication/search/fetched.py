@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.kafka import UNREADABLE
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch, DamagedBatch, OffsetOutOfRange
 from ..errors import OffsetTrimmed, unknown_stream
@@ -80,6 +81,8 @@ class Fetched:
         self._cache = cache
         self._bytes_left = FETCH_BYTES
         self._room = MATCH_BYTES
+        # The indexer has decoded every hit's batch; only such an index has entries of placeholders.
+        self._is_decodable = not any(UNREADABLE in each.on for each in stream.indexes.values())
 
     @property
     def is_spent(self) -> bool:
@@ -133,7 +136,7 @@ class Fetched:
         for each in (offset, *wanted):
             self.records[each] = None
         try:
-            records = batch.records_at(wanted)
+            records = batch.records_at(wanted, is_decodable=self._is_decodable)
         except CorruptBatch:
             return  # its bytes are those that were appended: nobody can read records from them
         for record in records:

@@ -41,7 +41,8 @@ from xxhash import xxh3_128_digest
 
 from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer
-from .codec import CODEC_NONE, unpack
+from .codec import CODEC_KAFKA, CODEC_NONE, unpack
+from .kafka import pick_rows
 from .packed_rows import PackedRows
 from .places import CODEC_PLACED, PlacedRun, decode_places, without_places
 from .record import Row, StoredRecord, decode_rows, decode_sparse_rows
@@ -160,8 +161,14 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
             timestamp = self.timestamp if own is None else own
             yield StoredRecord(offsets[at], timestamp, key, value, headers or {})
 
-    def records_at(self, offsets: Collection[int]) -> list[StoredRecord]:
-        """Return the records at `offsets`, skipping those that are absent. Raises CorruptBatch."""
+    def records_at(
+        self, offsets: Collection[int], *, is_decodable: bool = False
+    ) -> list[StoredRecord]:
+        """Return the records at `offsets`, skipping those that are absent. Raises CorruptBatch.
+
+        One undecodable record turns all of a Kafka batch into placeholders, so all are decoded,
+        unless the caller knows that the batch `is_decodable`.
+        """
         if _MANY * len(offsets) > self.count:
             wanted, (places, rows) = set(offsets), self.rows()
             return [
@@ -169,6 +176,10 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
                 for place, row in zip(places, rows, strict=True)
                 if place in wanted
             ]
+        if is_decodable and self.codec == CODEC_KAFKA:
+            deltas = [offset - self.base_offset for offset in offsets]
+            if (picked := pick_rows(self.body, deltas, BODY_BYTES_MAX)) is not None:
+                return [self._stored(delta, row) for delta, row in picked.items()]
         packed, found = self._packed(None), []
         for offset in offsets:
             number = packed.number_of(offset - self.base_offset)

@@ -29,7 +29,9 @@ bytes.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Mapping
+from bisect import bisect_left
+from collections.abc import Callable, Collection, Mapping
+from itertools import pairwise
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 
@@ -239,12 +241,50 @@ def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
         _rows_of(batch, data)
     except _Nonsense:
         return None
-    found, at = [], 0
-    for _ in range(batch.count):
-        size, start = _number(data, at)
-        found.append(data[at : start + size])
-        at = start + size
-    return found
+    return [data[start:end] for start, end in pairwise(_bounds(data, batch.count))]
+
+
+def pick_rows(body: Buffer, deltas: Collection[int], bytes_max: int) -> dict[int, Row] | None:
+    """Return the rows at offsets relative to the enclosing batch, without decoding the others.
+
+    None if a fault is met on the way; one in another record goes unnoticed. Raises CorruptBatch.
+    """
+    batch = kept_kafka_batch(body)
+    single = msgspec.structs.replace(batch, count=1)
+    count = max(0, min(batch.count, max(deltas, default=-1) + 1))
+
+    def decode(number: int) -> tuple[int, Row]:
+        (row,), (delta,) = _rows_of(single, data[bounds[number] : bounds[number + 1]])
+        return delta, row
+
+    def find(delta: int) -> int:
+        if batch.is_dense:
+            return delta
+        return bisect_left(range(count), delta, key=lambda number: decode(number)[0])
+
+    try:
+        data = _records_of(batch, bytes_max)
+        bounds = _bounds(data, count)
+        rows = dict(decode(number) for number in map(find, deltas) if 0 <= number < count)
+    except (_Nonsense, IndexError):
+        return None
+    return {delta: rows[delta] for delta in deltas if delta in rows}
+
+
+def _bounds(data: bytes, count: int) -> list[int]:
+    """Return where the first `count` records begin, and where the last ends. Raises IndexError."""
+    bounds, at = [0], 0
+    for _ in range(count):
+        # Lengths of one and two bytes are read here: that takes half the time of `_number`.
+        if (low := data[at]) < 0x80:
+            at += 1 + (low >> 1)
+        elif (high := data[at + 1]) < 0x80:
+            at += 2 + (high << 6) + (low - 0x80 >> 1)
+        else:
+            size, at = _number(data, at)
+            at += abs(size)
+        bounds.append(at)
+    return bounds
 
 
 class _Nonsense(Exception):

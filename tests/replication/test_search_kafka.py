@@ -8,9 +8,11 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.indexes import newest
+from cute_logger.replication.search.query_pages import AskedQuery
 from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.types import AskedTerm
-from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
+from cute_logger.storage.batches import kafka
+from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, UNREADABLE
 from support.indexed import Indexed
 from support.kafka_batches import PACKED, forged, kafka_batch
 
@@ -43,3 +45,37 @@ def test_a_batch_that_unpacks_to_much_is_found_before_it_is_indexed(
     assert node.first_match([[AskedTerm(None, [(b"k7", "text")])]], -1) == 7
     assert node.find_key(b"k7") == 7
     assert node.find("key", Asked(prefix=b"k777")) == [777]
+
+
+@pytest.mark.parametrize("compression", [0, 3])
+def test_only_the_hits_of_large_batches_are_decoded(
+    node: Indexed, compression: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for _ in range(3):
+        data = kafka_batch([(1, b"k%d" % number, b"v" * 100, []) for number in range(1_000)])
+        node.append_kafka(compressed(data, compression))
+    node.settle()
+    decoded, rows_of = [], kafka._rows_of
+
+    def counting(batch: kafka.KafkaBatch, data: bytes) -> object:
+        decoded.append(batch.count)
+        return rows_of(batch, data)
+
+    monkeypatch.setattr(kafka, "_rows_of", counting)
+    assert node.find("key", Asked(eq=b"k7")) == [7, 1_007, 2_007]
+    assert node.find("key", Asked(prefix=b"k999")) == [999, 1_999, 2_999]
+    assert node.query(AskedQuery([[AskedTerm("key", [(b"k0", "text")])]])) == [0, 1_000, 2_000]
+    assert node.find_key(b"k500") == 2_500
+    assert node.first_match([[AskedTerm(None, [(b"k8", "text")])]], 8) == 1_008
+    assert sum(decoded) == 11
+
+
+@pytest.mark.parametrize("on", [f"header:{UNREADABLE}", f"header:{UNREADABLE}[]"])
+def test_a_batch_with_one_undecodable_record_has_only_placeholders(node: Indexed, on: str) -> None:
+    data = kafka_batch([(1, b"k", b"v", [])] * 20)
+    node.append_kafka(forged(data, records=data[KAFKA_HEADER_SIZE:-1]))
+    node.settle()
+    assert node.find_key(b"k") is None
+    node.define("bad", "btree", on)
+    node.settle()
+    assert node.find("bad", Asked(eq=b"records"), limit=1) == [*range(20)]

@@ -112,3 +112,26 @@ def test_a_hole_goes_to_the_batch_behind_it() -> None:
 def test_of_what_cannot_be_read_no_part_stays() -> None:
     with pytest.raises(WrongBitmap):
         rewritten((kafkas(forged(kafka_batch(), records=b"nonsense" * 3), 0), b"\1\0\1"))
+
+
+@pytest.mark.parametrize("compression", [0, *PACKED])
+@pytest.mark.parametrize("bitmap", [b"\1" * 40, b"\0\0\1\0\1\1\1\0" * 5], ids=["dense", "holes"])
+def test_single_records_are_picked_as_a_whole_read_has_them(
+    compression: int, bitmap: bytes
+) -> None:
+    data = kafka_batch([*SOME * 13, (5, b"long", b"v" * 20_000, [])])
+    if compression:
+        records = PACKED[compression](data[KAFKA_HEADER_SIZE:])
+        data = forged(data, records=records, attributes=compression)
+    (batch,) = rewritten((kafkas(data, 40), bitmap))
+    assert batch.codec == CODEC_KAFKA
+    for first in range(38, 82):
+        offsets = (first + 9, first)
+        wanted = [each for offset in offsets for each in batch.records() if each.offset == offset]
+        assert batch.records_at(offsets, is_decodable=True) == wanted
+
+
+@pytest.mark.parametrize("records", [b"\x7f" * 200, b"\xff" * 200, b"\x7e" * 200, bytes(200)])
+def test_picking_from_nonsense_gives_placeholders(records: bytes) -> None:
+    batch = kafkas(forged(kafka_batch([SOME[0]] * 20), records=records), 0)
+    assert batch.records_at([19], is_decodable=True) == batch.records()[19:]

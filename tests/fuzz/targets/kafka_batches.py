@@ -72,8 +72,10 @@ def _check(data: bytes) -> None:
     records = batch.records()
     assert [record.offset for record in records] == list(range(7, 7 + sent.count))
     assert b"".join(kafka_parts(batch))[16:] == data[16:]
+    picked = batch.records_at([7 + sent.count // 2], is_decodable=True)
     if UNREADABLE in records[0].headers:
         return
+    assert picked == [records[sent.count // 2]]
     ours = repacked(batch, batch.unpacked())
     again = b"".join(kafka_parts(ours))
     assert parse_kafka_batch(again).count == sent.count
