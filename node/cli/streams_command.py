@@ -69,9 +69,15 @@ async def ls(server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def info(name: str, server: str | None, as_json: bool) -> None:
-    """Show the stream NAME: its offsets, size and settings."""
+    """Show the stream NAME: its offsets, size and settings.
+
+    With several partitions, offsets and size are the first one's; the text also has totals.
+    """
     async with reaching(StreamCalls, server) as client:
-        _show(await client.stream(name), as_json=as_json)
+        found = await client.stream(name)
+        has_totals = found.partitions and not as_json
+        totals = _totals(await _partitions(client, found)) if has_totals else None
+        _show(found, totals, as_json=as_json)
 
 
 @stream.command(epilog="Example: cute stream alter orders --config retention.ms=7d")
@@ -136,16 +142,30 @@ async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> Non
 
 async def _whole(client: StreamCalls, name: str) -> str:
     """Return in words what is deleted with the stream."""
-    found = [await client.stream(name)]
-    partitions = set(found[0].partitions)
-    if partitions:
-        found = [each for each in await client.streams() if each.name in partitions]
-    count = sum(each.high_watermark - each.log_start_offset for each in found)
-    parts = f"{len(partitions)} partitions and " if partitions else ""
-    return f"{name} with {parts}{count:,} records"
+    found = await _partitions(client, await client.stream(name))
+    parts = f"{len(found)} partitions and " if len(found) > 1 else ""
+    return f"{name} with {parts}{_offset_count(found):,} records"
 
 
-def _show(stream: StreamInfo, *, as_json: bool) -> None:
+async def _partitions(client: StreamCalls, first: StreamInfo) -> list[StreamInfo]:
+    """Return all partitions of a stream; itself, if it has only one."""
+    names = set(first.partitions)
+    return [each for each in await client.streams() if each.name in names] if names else [first]
+
+
+def _offset_count(partitions: list[StreamInfo]) -> int:
+    return sum(each.high_watermark - each.log_start_offset for each in partitions)
+
+
+def _totals(partitions: list[StreamInfo]) -> dict[str, object]:
+    return {
+        "note": f"the figures above are those of the first of {len(partitions)} partitions",
+        "total_offsets": _offset_count(partitions),
+        "total_bytes": Size(sum(each.bytes for each in partitions)),
+    }
+
+
+def _show(stream: StreamInfo, totals: dict[str, object] | None = None, *, as_json: bool) -> None:
     facts = asdict(stream)
     if not stream.partitions:
         del facts["partitions"]
@@ -158,7 +178,7 @@ def _show(stream: StreamInfo, *, as_json: bool) -> None:
         facts["partitions"] = " ".join(stream.partitions)
     if stream.last_timestamp is not None:
         facts["last_timestamp"] = Timestamp(stream.last_timestamp)
-    print_facts(facts | config)
+    print_facts(facts | (totals or {}) | config)
 
 
 def _with_unit(name: str, value: object) -> object:

@@ -118,6 +118,22 @@ async def test_a_stream_is_listed_shown_and_removed(url: str) -> None:
     assert (await cute_here("read", "s", *server)).code == 1
 
 
+async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None:
+    async with AsyncClient(url) as log:
+        await log.create_stream("s", partitions=3)
+        await log.create_stream("other")
+        for name in ("s", "s@2", "s@2", "other"):
+            await log.produce(name, b"v")
+        size = sum(each.bytes for each in await log.streams() if each.name.startswith("s"))
+    shown = (await cute_here("stream", "info", "s", "--server", url)).stdout.decode()
+    facts = dict(line.split("\t") for line in shown.splitlines())
+    assert (facts["high_watermark"], facts["total_offsets"]) == ("1", "3")
+    assert facts["total_bytes"] == str(size)
+    assert "first of 3 partitions" in facts["note"]
+    assert b"total" not in (await cute_here("stream", "info", "other", "--server", url)).stdout
+    assert (await cute_here("stream", "rm", "s", "--server", url)).code == 0
+
+
 async def test_a_leader_killed_while_lines_flow_loses_and_repeats_nothing(tmp_path: Path) -> None:
     async with running_up(tmp_path) as up, AsyncClient(up.urls) as log:
         await log.create_stream("s")
