@@ -36,7 +36,7 @@ class FollowerLag:
         self.fetched_bytes: int | None = None
         """Bytes of a snapshot that this node has fetched so far; None if it fetches none."""
         self.own: Behind | None = None
-        """What this node lacked, by the newest report of a leader."""
+        """This node's own lag, by the newest report of a leader."""
         self._core = core
         self._marks: list[Mark] = []
         self._commit = core.applied_index()
