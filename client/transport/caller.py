@@ -126,7 +126,8 @@ class ClusterCaller:
                 continue
             if _ends(call, failure):
                 return failure
-            if not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
+            is_said = call.writes and failure.request_id  # by a node, which tells more than silence
+            if is_said or not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
                 refusal = failure
             all_tried = not self._untried(call, tried)
             if all_tried and self.session.follow_cluster(round_began):

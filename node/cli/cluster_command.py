@@ -248,7 +248,8 @@ def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
 
 
 def _row(node: NodeInfo, info: ClusterInfo) -> tuple[object, ...]:
-    behind = None if node.match_index is None else max(0, info.commit_index - node.match_index)
+    has = node.match_index if node.connected else node.match_index or None  # 0: it has not told
+    behind = None if has is None else max(0, info.commit_index - has)
     seen, offset, free, uptime = (
         node.last_seen_ms,
         node.clock_offset_ms,

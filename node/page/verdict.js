@@ -87,6 +87,11 @@ function fenced({ node, cluster_id, fenced_by }) {
 function noLeader(cluster, troubles) {
   const waits = Object.entries(cluster.waits_for ?? {});
   const reasons = waits.map(([node, reason]) => `${node} ${reason}`);
+  const heard = cluster.nodes.filter((node) => isHeard(node, cluster));
+  if (heard.length && !heard.some((node) => node.role === "voter")) {
+    const advice = "If all are lost, a learner can take over.";
+    troubles = [{ title: "No voter is heard.", advice, runbook: "site-lost" }, ...troubles];
+  }
   return {
     level: "bad",
     title: "Nobody leads: appends wait, reads go on.",
@@ -110,7 +115,7 @@ function troublesOf(cluster) {
     if (!isHeard(node, cluster)) {
       const since = node.last_seen_ms == null ? "" : ` for ${about(node.last_seen_ms)}`;
       const advice = `Look at its machine (${node.raft}) and its log; start it again.`;
-      const facts = { isSilent: true, runbook: "peer-down" };
+      const facts = { isSilent: node.role === "voter", runbook: "peer-down" };
       say(`${node.id} has not been heard${since}.`, advice, facts);
       continue;
     }

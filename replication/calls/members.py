@@ -16,7 +16,7 @@ from ..config import Address
 from ..engine.engine import Engine
 from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
 from ..raft.core import RaftCore
-from ..raft.members import VOTER, Config, added, drained, removed
+from ..raft.members import VOTER, Config, added, drained, how_to_cancel, removed
 from .status import Status
 from .writes import Writes
 
@@ -28,6 +28,8 @@ LEVEL_S = 5.0
 """Time to wait for a feature level; a new cluster reaches its own long before."""
 ALIVE_S = 1.0
 """Silence below which a node counts as alive at its address."""
+CALLS_AGAIN_S = 2.0
+"""Time within which a running node of another cluster calls again."""
 
 
 class Members:
@@ -58,6 +60,8 @@ class Members:
             as_voter = known is None or known.is_voter or known.becomes_voter
         else:
             as_voter = role == VOTER
+        if as_voter or known is None or not (known.is_voter or known.becomes_voter):
+            await self._refuse_if_foreign(node, timeout_s)  # taking its vote away is always right
         if node == self._core.node_id and not as_voter:
             await self._give_way(timeout_s)
         if known is not None and known.address != address and self._is_alive(node):
@@ -71,9 +75,16 @@ class Members:
                 and not member.becomes_voter
             )
 
-        await self._run(
-            lambda old: added(old, node, address, as_voter=as_voter), is_done, timeout_s
-        )
+        try:
+            await self._run(
+                lambda old: added(old, node, address, as_voter=as_voter), is_done, timeout_s
+            )
+        except OutcomeUnknown:
+            member = self._core.members.newest.get(node)
+            if not self._core.is_leader or member is None or not member.becomes_voter:
+                raise
+            late = f"{node} has not caught up in time; the change goes on by itself"
+            raise OutcomeUnknown(f"{late}, and {how_to_cancel(node, address)}") from None
         return next(each for each in self._status.cluster().nodes if each.id == node)
 
     async def found(self, lost: Sequence[str], *, timeout_s: float) -> str:
@@ -177,6 +188,22 @@ class Members:
         if core.is_leader or leader is None:
             raise NotCaughtUp("nobody took over leadership in time")
         return leader
+
+    async def _refuse_if_foreign(self, node: str, timeout_s: float) -> None:
+        """Raise MembershipConflict if `node` runs as a node of another cluster.
+
+        It may have been stopped just now to rejoin, so it gets time to fall silent.
+        """
+        loop = asyncio.get_running_loop()
+        until = loop.time() + min(CALLS_AGAIN_S, timeout_s / 2)
+        while (other := self._status.other_cluster_of(node, CALLS_AGAIN_S)) is not None:
+            if loop.time() > until:
+                raise MembershipConflict(
+                    f"{node} runs as a node of another cluster, {other}: stop it, then run "
+                    "`cute recover rejoin` on its folder or give it an empty one",
+                    node=node,
+                )
+            await asyncio.sleep(POLL_S)
 
     def _is_alive(self, node: str) -> bool:
         seen_s = self._core.last_seen_s(node)

@@ -155,6 +155,10 @@ class Status:
             other_clusters=self._peers.other_clusters.by_node(),
         )
 
+    def other_cluster_of(self, node: str, within_s: float) -> str | None:
+        """Return the other cluster as whose node `node` has called within that time, if any."""
+        return self._peers.other_clusters.by_node(within_s).get(node)
+
     def limits(self) -> list[LimitUse]:
         """Return the use of every limit of the replicated state, as of some seconds ago."""
         began = clock.now()
@@ -248,6 +252,8 @@ class Status:
         lag = self._engine.background.lag
         is_follower = node == self._config.id and self.leader_id not in (None, node)
         behind = lag.own if is_follower else lag.behind(node)
+        if match == 0 and behind is not None and not is_heard:
+            match = behind.has_index  # it has not answered this leader, but an earlier one
         return NodeStatus(
             id=node,
             http=self._http_of(node),

@@ -52,6 +52,7 @@ class OtherClusters:
     def note(self, hello: Hello, members: Members) -> None:
         """Note a refused caller, whose id no admitted node has."""
         if members.cluster_id is None or hello.cluster_id in (None, members.cluster_id):
+            self.forget(hello.node)  # it has rejoined, or has an empty disk now
             return
         is_replaced = succession_of(members, hello.cluster_id) is not None
         is_known = members.newest.get(hello.node) is not None
@@ -61,7 +62,7 @@ class OtherClusters:
     def forget(self, node: str) -> None:
         self._met.pop(node, None)
 
-    def by_node(self) -> dict[str, str]:
-        """Return each such node's cluster id."""
-        since = clock.now() - MET_S
+    def by_node(self, within_s: float = MET_S) -> dict[str, str]:
+        """Return the cluster id of each such node that has called within that time."""
+        since = clock.now() - within_s
         return {node: cluster for node, (cluster, at) in sorted(self._met.items()) if at > since}

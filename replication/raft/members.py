@@ -115,7 +115,8 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
         if member.address == address and member.id != node:
             raise MembershipConflict(f"{member.id} has this address", node=member.id)
         if member.becomes_voter and member.id != node:
-            raise MembershipConflict(f"{member.id} is still catching up", node=member.id)
+            detail = f"{member.id} is still catching up; {how_to_cancel(member.id, member.address)}"
+            raise MembershipConflict(detail, node=member.id)
     known = config.get(node) or Member(node, *address, is_voter=False)
     host, port = address
     changed = msgspec.structs.replace(
@@ -127,6 +128,13 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
         becomes_voter=as_voter and not known.is_voter,
     )
     return config.put(changed)
+
+
+def how_to_cancel(node: str, address: tuple[str, int]) -> str:
+    """Return the advice on a promotion that does not end."""
+    return (
+        f"`cute cluster add {node} {address[0]}:{address[1]} --role learner` cancels its promotion"
+    )
 
 
 def removed(config: Config, node: str) -> Config:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from aiohttp import web
 
 from cute_logger.client import AsyncClient, MembershipConflict, OutcomeUnknown
-from support.scripted_node import Plays, ScriptedNode
+from support.scripted_node import Plays, ScriptedNode, problem
 
 CONFLICT = Plays.refuse(409, "membership_conflict")
 
@@ -22,3 +23,16 @@ async def test_the_change_under_way_may_be_ones_own(
         node.plays = [Plays.hang_up(carry_out=False), CONFLICT]
         with pytest.raises(OutcomeUnknown):
             await getattr(log, method)(*arguments)
+
+
+async def test_the_leaders_word_outlasts_a_last_attempt_without_time(node: ScriptedNode) -> None:
+    async def goes_on(node: ScriptedNode, *_: object) -> web.Response:
+        node.freeze()
+        return problem(504, "outcome_unknown", "maybe", detail="it goes on by itself")
+
+    async with AsyncClient([node.url]) as log:
+        await log.cluster()
+        node.plays = [goes_on]
+        with pytest.raises(OutcomeUnknown, match="it goes on by itself"):
+            await log.add_member("n4", "10.0.0.4:9101", timeout=3)
+    node.thaw()

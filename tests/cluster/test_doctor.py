@@ -214,3 +214,16 @@ def test_a_learner_may_be_far_away_but_not_far_behind() -> None:
     assert codes(replace(near, round_trip_ms=200.0), far, asked="n4") == []
     assert codes(near, replace(far, role="voter")) == ["slow_network"]
     assert codes(near, replace(far, behind_ms=90_000, behind_bytes=1 << 20)) == ["behind"]
+
+
+def test_a_silent_learner_takes_nothing_from_the_majority() -> None:
+    (found,) = diagnose(survey(role="learner", connected=False, last_seen_ms=None))
+    assert found.reason == "n2 is not heard; it has no vote"
+
+
+def test_a_learner_that_is_left_alone_leads_to_the_take_over() -> None:
+    view = replace(survey(role="learner").views["http://n1"], node="n2", leader=None)
+    views = {"http://n2": view}
+    assert [each.runbook for each in diagnose(Survey(views, {}))] == ["no-leader", "site-lost"]
+    views["http://n1"] = replace(view, node="n1")
+    assert [each.runbook for each in diagnose(Survey(views, {}))] == ["no-leader"]

@@ -121,3 +121,13 @@ async def test_a_verdict_names_a_fence_and_another_cluster(say) -> None:
         "The cluster works, and wants attention.",
         "n4 runs as a node of another cluster.",
     ]
+
+
+async def test_a_verdict_knows_that_a_learner_has_no_vote(say) -> None:
+    assert await say(2, {"role": "learner", "connected": False}) == [
+        "The cluster works, and wants attention.",
+        "n2 has not been heard.",
+    ]
+    voter = {"id": "n1", "role": "voter", "connected": False}
+    nodes = [voter, {"id": "n2", "role": "learner"}]
+    assert "No voter is heard." in await say(2, node="n2", leader=None, nodes=nodes)

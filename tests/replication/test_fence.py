@@ -18,6 +18,7 @@ from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.fenced_folder import fence_in, overrule, rejoin
 from cute_logger.replication.engine.forced_recovery import NotConfirmed, bootstrap_anew, force
 from cute_logger.replication.engine.recovery import open_folder
+from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.peers.admission import why_refused
 from cute_logger.replication.raft.fence import heed
@@ -210,6 +211,20 @@ async def test_what_is_unshared_is_told_apart_within_a_compacted_batch(
     assert [json.loads(line)["offset"] for line in done.stdout.splitlines()] == [*range(4, 16)]
     with pytest.raises(NotConfirmed, match="lacks: 12 of t"):
         rejoin(str(folder))
+
+
+async def test_a_fenced_node_is_added_only_once_it_has_rejoined(make_cluster: MakeCluster) -> None:
+    cluster, old = await with_copy(make_cluster, b"a")
+    new = await take_over(cluster, old)
+    await until(lambda: "n3" in new.status.cluster().other_clusters, "n3 to call")
+    for role in ("learner", "voter"):
+        with pytest.raises(MembershipConflict, match=f"cluster, {old}.*cute recover rejoin"):
+            await new.members.add("n3", cluster.addresses["n3"], role, timeout_s=0.2)
+    await cluster.stop("n3")
+    rejoin(str(cluster.folder_of("n3")), discards=True)
+    cluster.initial_members.append("n4")
+    await cluster.start("n3")
+    await new.members.add("n3", cluster.addresses["n3"], "voter", timeout_s=60)
 
 
 async def test_a_fenced_node_can_become_a_cluster_of_its_own(make_cluster: MakeCluster) -> None:

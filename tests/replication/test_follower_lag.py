@@ -48,12 +48,15 @@ async def test_every_leader_knows_what_a_silent_learner_lacks(make_cluster: Make
         await until(lambda: seen(leader).behind_ms, "the time to be counted")
         assert (seen(leader).behind_ms or 0) <= 1000 * (time.monotonic() - began)
         assert (seen(leader).behind_bytes or 0) < 1_200_000
+        assert 0 < (seen(leader).match_index or 0) < first.index
 
     def remembers(name: str) -> bool:
         marks = cluster.running[name]._engine.background.lag._marks
         return bool(marks) and marks[0].first_index <= first.index
 
     await check()
+    lags = [node._engine.background.lag for node in cluster.running.values()]
+    await until(lambda: all(lag._has.get("n4") for lag in lags), "all to know what n4 has")
     for name in cluster.initial_members:
         await cluster.stop(name)
         await cluster.start(name)

@@ -107,6 +107,20 @@ async def test_a_voter_that_never_comes_is_no_voter(make_cluster: MakeCluster) -
     await all_see(cluster, voters("n1", "n2", "n3"))
 
 
+async def test_a_promotion_that_waits_can_be_cancelled(make_cluster: MakeCluster) -> None:
+    cluster = await make_cluster()
+    for name, port in zip(("n4", "n5"), free_ports(2), strict=True):
+        cluster.addresses[name] = ("127.0.0.1", port)
+    await add(cluster, "n4", "learner")
+    cancel = f"`cute cluster add n4 127.0.0.1:{cluster.addresses['n4'][1]} --role learner` cancels"
+    with pytest.raises(OutcomeUnknown, match=f"n4 has not caught up.*goes on by itself.*{cancel}"):
+        await add(cluster, "n4", timeout_s=0.5)
+    with pytest.raises(MembershipConflict, match=f"n4 is still catching up.*{cancel}"):
+        await add(cluster, "n5", "learner")
+    await add(cluster, "n4", "learner")
+    await add(cluster, "n5", "learner")
+
+
 async def test_a_removed_follower_says_so_and_disturbs_nobody(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()

@@ -138,6 +138,10 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
     reason = f"nobody leads: {needed}. {there} can be asked; {missing or 'no other is missing'}"
     yield Finding("no_leader", reason, "no-leader", is_down=True)
+    learners = [node.id for node in info.nodes if node.id in _there(survey)]
+    if learners and not _there(survey) & {node.id for node in voters_of(info)}:
+        reason = f"no voter answers; if all are lost, {' or '.join(learners)} can take over"
+        yield Finding("voters_gone", reason, "site-lost")
 
 
 def _there(survey: Survey) -> set[str]:
@@ -177,7 +181,8 @@ def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
             since = "" if seen is None else f" for {about_duration(seen)}"
             page = _page(survey.failures.get(node.http or "", ""))
             why = ": its certificate is refused" if page == "certificates" else ""
-            yield _of(node, "node_down", f"{node.id} is not heard{since}{why}; {more}", page)
+            effect = more if node.role == "voter" else "it has no vote"
+            yield _of(node, "node_down", f"{node.id} is not heard{since}{why}; {effect}", page)
 
 
 def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:

@@ -46,6 +46,7 @@ function lagOf(node, cluster, members) {
   if (!view || view.leader !== cluster.leader || node.id === cluster.leader) return null;
   const seen = view.nodes.find((each) => each.id === node.id);
   if (seen?.match_index == null) return null;
+  if (!seen.match_index && !seen.connected) return null; // It has never told this leader.
   const entries = Math.max(0, view.commit_index - seen.match_index);
   return { entries, ms: seen.behind_ms, bytes: seen.behind_bytes };
 }
