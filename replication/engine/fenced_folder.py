@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from itertools import chain
@@ -18,6 +18,7 @@ from ...storage.segments.names import STORE_SUFFIX, generation_of
 from ...storage.segments.store import Store
 from ..config import ReplicaConfig
 from ..inspection.export import shared_until
+from ..partitions import partitions_of, whole_of
 from ..snapshots.staging import keep_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
 from .recovery import Recovered, open_folder
@@ -104,7 +105,7 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
         recovered.stream_files.sync()
         unshared = _count_unshared(recovered, fence, files)
     if unshared and not discards:
-        counts = ", ".join(f"{count} of {name}" for name, count in unshared.items())
+        counts = ", ".join(_in_words(unshared, recovered.machine.streams))
         raise NotConfirmed(
             f"{path} has records that the new cluster lacks: {counts}. Save them with "
             "`cute log export --unshared`, then say --discard"
@@ -134,6 +135,14 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
         if shared_end < stream.next_offset:
             counts[name] = stream.next_offset - shared_end
     return counts
+
+
+def _in_words(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
+    """Yield the count of each whole stream: one export has all its partitions."""
+    for whole in sorted(set(map(whole_of, counts))):
+        names = partitions_of(streams, whole)
+        of = f" ({len(names)} partitions)" if len(names) > 1 else ""
+        yield f"{sum(counts.get(name, 0) for name in names)} of {whole}{of}"
 
 
 def _segments(files: FileSystem, stream_folder: str) -> list[str]:

@@ -132,9 +132,8 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
 
 def how_to_cancel(node: str, address: tuple[str, int]) -> str:
     """Return the advice on a promotion that does not end."""
-    return (
-        f"`cute cluster add {node} {address[0]}:{address[1]} --role learner` cancels its promotion"
-    )
+    host = f"[{address[0]}]" if ":" in address[0] else address[0]
+    return f"`cute cluster add {node} {host}:{address[1]} --role learner` cancels its promotion"
 
 
 def removed(config: Config, node: str) -> Config:

@@ -30,6 +30,12 @@ async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: P
             await reader.read("s")
             records = follower.tail("s")
             await anext(records), await anext(records)
+            await admin.create_token("late", "read")
+
+            async def is_recorded() -> bool:
+                return any(b"late" in (each.value or b"") for each in await admin.read("_audit"))
+
+            await eventually(is_recorded, "the audit's record")
 
             await sites.fence()
             receipts = [await log.produce("s", "new") for log in (writer, admin)]
@@ -38,6 +44,13 @@ async def test_running_clients_leave_a_fenced_node_for_its_successor(tmp_path: P
             with pytest.raises(CuteError):
                 await asyncio.wait_for(anext(records), 60)
             assert (await anext(follower.tail("s"))).value == b"new"
+
+        # What the runbook says of administrative actions that only the old cluster had.
+        sites.cluster.kill("n1")
+        folder = str(sites.cluster.data_of("n1"))
+        acts = await cute_here("log", "export", folder, "--stream", "_audit", "--unshared")
+        last = json.loads(json.loads(acts.stdout.splitlines()[-1])["value"])
+        assert (last["body"]["name"], last["outcome"]) == ("late", "done")
 
 
 async def test_status_names_both_clusters_and_shows_the_new_one(tmp_path: Path) -> None:

@@ -236,3 +236,16 @@ async def test_a_fenced_node_can_become_a_cluster_of_its_own(make_cluster: MakeC
     await cluster.start("n1")
     assert await cluster.values("n1") == [b"a"]
     assert new.status.is_leader
+
+
+async def test_rejoin_names_streams_as_the_export_takes_them(make_cluster: MakeCluster) -> None:
+    cluster, old = await with_copy(make_cluster)
+    writes = (await cluster.leader()).writes
+    await writes.create_stream("clicks", {}, partitions=3, timeout_s=60)
+    for name in ("clicks", "clicks@2"):
+        await writes.append(append_of(b"x", stream=name), timeout_s=60)
+    name = (await cluster.leader()).id
+    await take_over(cluster, old)
+    await cluster.stop(name)
+    with pytest.raises(NotConfirmed, match=r"lacks: 2 of clicks \(3 partitions\)\. Save"):
+        rejoin(str(cluster.folder_of(name)))
