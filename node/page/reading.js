@@ -3,7 +3,7 @@
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
 import { useEffect, useRef, useState } from "./vendor/preact.js";
-import { searchByQuery } from "./views/query.js";
+import { searchByQuery, timeOf } from "./views/query.js";
 
 const PAGE = 50;
 const PAGE_BYTES = 256 << 10;
@@ -125,7 +125,8 @@ async function lap(stream, from, next, signal, show) {
 }
 
 /**
- * The one order of `asked`: `{streams, key, until}`, which stay as they are.
+ * The one order of `asked`: `{streams, key, until, jump}`, which stay as they are. A time in `until`
+ * chooses records by their own; with `jump` only those before the first later record.
  *
  * Returns `{records, streams, isBusy, hasSkipped, problem, more}`.
  */
@@ -165,17 +166,26 @@ export function useLog(asked, isFollowing) {
   };
   useEffect(() => {
     if (isFollowing) live();
-    else attempt(() => older([], asked.until ? { until: asked.until } : {}));
+    else attempt(() => older([], beginOf(asked)));
     return () => stop.abort();
   }, []);
   const { next, records } = state;
   return { ...state, more: next ? () => attempt(() => older(records, next)) : null };
 }
 
+/** Whether `until` is a time, and no Raft index. */
+export const isTime = (until) => Boolean(until) && !/^\s*\d{1,12}\s*$/.test(until);
+
+function beginOf({ until, jump }) {
+  if (!isTime(until)) return until ? { until: until.trim() } : {};
+  return jump ? { until: timeOf(until) } : {};
+}
+
 /** Return the next page of the one order that has records, the newest first, or the last page. */
-async function lookDown({ streams, key }, from, signal) {
+async function lookDown({ streams, key, until }, from, signal) {
   const query = new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from });
   if (key) query.set("key", key);
+  if (isTime(until)) query.set("to_time", timeOf(until));
   for (let pages = 1; ; pages += 1) {
     const page = await get(`v1/log?${query}`, { signal });
     if (page.records.length || !page.more || pages === PAGES) return page;

@@ -7,6 +7,7 @@ import json
 import signal
 
 from cute_logger.client import AsyncClient, TxAppend
+from cute_logger.node.cli.order import log as order_log
 from support.command import cute_here, start_cute
 
 
@@ -68,3 +69,45 @@ async def test_tail_shows_the_last_records_and_those_of_new_streams(url: str) ->
         tail.send_signal(signal.SIGINT)
         await tail.communicate()
     assert tail.returncode == 0
+
+
+async def with_times_out_of_order(url: str) -> None:
+    async with AsyncClient([url]) as log:
+        for name in ("o-a", "o-b"):
+            await log.create_stream(name)
+        await log.produce("o-a", "now")
+        await log.produce("o-b", "january", timestamp="2025-01-31T12:00:00Z")
+        await log.produce("o-b", "march", timestamp="2025-03-01T12:00:00Z")
+        await log.produce("o-a", "later")
+        await log.produce("o-a", "older", timestamp="2024-01-01T12:00:00Z")
+
+
+async def test_a_time_chooses_records_by_theirs_wherever_they_are(url: str, monkeypatch) -> None:
+    await with_times_out_of_order(url)
+    for words, wanted in {
+        "read --to yesterday": "january march older",
+        "read --from -10m": "now later",
+        "read --from 2025-01-01 --to 2025-02-01": "january",
+        "read --from 2025-01-01 --to yesterday -n 1": "march",
+        "read --from -10m --reverse --max 1": "later",
+        "read --to yesterday --max 2": "january march",
+    }.items():
+        done = await cute_here(*words.split(), "o-*", "--server", url)
+        assert done.stdout.decode().split() == wanted.split(), words
+    monkeypatch.setattr(order_log, "LATER_RECORDS_TOLD", 1)
+    done = await cute_here("read", "o-*", "--to", "yesterday", "--server", url)
+    assert done.stderr.count("the search goes on") == 1
+
+
+async def test_a_tail_from_a_time_leaves_out_only_what_was_there_and_is_older(url: str) -> None:
+    await with_times_out_of_order(url)
+    tail = await start_cute("tail", "o-*", "--from", "-10m", "--server", url)
+    assert tail.stdout is not None
+    try:
+        async with asyncio.timeout(60), AsyncClient([url]) as log:
+            assert await tail.stdout.readexactly(10) == b"now\nlater\n"
+            await log.produce("o-b", "new", timestamp="2025-01-31T12:00:00Z")
+            assert await tail.stdout.readline() == b"new\n"
+    finally:
+        tail.send_signal(signal.SIGINT)
+        await tail.communicate()

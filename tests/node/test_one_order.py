@@ -171,6 +171,18 @@ async def test_times_stand_for_entries(node, log):
     assert len(await log.read_log("o-*", until="end")) == 6
 
 
+async def test_from_time_and_to_time_choose_records_wherever_they_are(node, log):
+    base = 1_800_000_000_000
+    for number in (4, 0, 5, 2, 1, 3):
+        await log.produce(NAMES[number % 3], str(number), timestamp=base + number)
+    for query, wanted in (
+        ({"to_time": base + 3, "order": "desc"}, "120"),
+        ({"from_time": base + 2, "to_time": "2027-01-15T08:00:00.005Z"}, "423"),
+        ({"from_time": base + 5}, "5"),
+    ):
+        assert [each["value"] for each in await paged(node, limit=1, **query)] == [*wanted]
+
+
 async def test_partitions_and_kafka_batches_take_part(node, log):
     await log.create_stream("topic", partitions=3)
     for number, name in enumerate(["topic@2", "topic", "topic@1"]):
@@ -301,6 +313,8 @@ async def test_the_blocking_client_reads_and_follows(node, log):
         ("after=-1", "after"),
         ("until=soon", "until"),
         ("timestamp=1800000000", "timestamp"),
+        ("to_time=1800000000", "to_time"),
+        ("from_time=soon", "from_time"),
         ("order=desc&wait_ms=5", "wait_ms"),
         ("within=1.2", "within"),
         ("header.=x", "header."),

@@ -148,3 +148,14 @@ async def test_many_streams_are_shown_in_one_order(shared_cluster: ProcessCluste
         await log.produce("one-a", "newest", key="k")
         await rows.filter(has_text="newest").wait_for()
         assert ["one-a" in text for text in await rows.all_inner_texts()] == [True, False]
+
+
+async def test_the_log_ends_at_a_time_by_the_records_own(shared_cluster: ProcessCluster, visit):
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("timed")
+        await log.produce("timed", "today")
+        await log.produce("timed", "imported", timestamp="2025-01-31T12:00:00Z")
+    tab = await visit(f"{shared_cluster.url('n1')}/#/log?streams=timed&until=2025-02-02")
+    await tab.get_by_text("in the order of their commits").wait_for()
+    assert ["imported" in each for each in await tab.locator("summary").all_inner_texts()] == [True]

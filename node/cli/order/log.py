@@ -1,23 +1,32 @@
 """Records of the one order, where a pattern stands in the place of a stream's name.
 
-Numbers in `--from` and `--to` are Raft indexes here.
+Numbers in `--from` and `--to` are Raft indexes here. Times choose records by their own, which need
+not ascend, so a search for records before a time goes to the end of the order.
 """
 
 from __future__ import annotations
 
+import sys
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
+from dataclasses import replace
+from math import inf
 from typing import Any, Literal
 
 import click
 
 from ....client import AsyncClient, LogPage, Record
 from ....client.order.calls import PAGE_RECORDS
-from ....client.order.options import time_text
 from ..positions import Position
 
 Records = AsyncGenerator[tuple[None, list[Record]], None]
 """Records as `print_all` takes them; they name their streams themselves."""
+Pages = AsyncGenerator[LogPage, None]
+
+LATER_RECORDS_TOLD = 500_000
+"""Records too late for `--to` after which the user is told why the search is not over."""
+_PAGE_RECORDS_MIN = 1000
+"""Least page size where records are filtered by time."""
 
 
 def is_pattern(name: str) -> bool:
@@ -36,19 +45,17 @@ async def read_order(
     **options: Any,
 ) -> Records:
     """Yield the records of `[start, stop)`, or the `last` of them; `options` as in `read_log`."""
-    options |= _range(start, stop)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
-        newest, _ = await _newest(client, streams, last, options)
+        pages = _pages(client, streams, start, stop, last, order="desc", **options)
+        newest, _ = await _first(pages, last)
         yield None, newest if is_reverse else newest[::-1]
         return
-    size = max(1, min(PAGE_RECORDS, count_max or PAGE_RECORDS))
     order = "desc" if is_reverse else "asc"
-    pages = client.read_log_pages(streams, order=order, page_records=size, **options)
+    pages = _pages(client, streams, start, stop, count_max or PAGE_RECORDS, order=order, **options)
     async with aclosing(pages):
         async for page in pages:
-            _tell_of_none(streams, page)
             yield None, page.records
 
 
@@ -62,16 +69,27 @@ async def tail_order(
 ) -> Records:
     """Yield the records from `start` on, or the `last` ones, and then all that come."""
     options: dict[str, Any] = {"key": key} | _range(start, None)
+    since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
-        newest, end = await _newest(client, streams, last or -(start.offset or 0), {"key": key})
+        newest, end = await _newest(client, streams, last or -(start.offset or 0), key=key)
         yield None, newest[::-1]
         options = {"key": key, "after": end}
+    elif start.timestamp:
+        end = (await client.read_log_page(streams, until=0)).index
     async with aclosing(client.tail_log_pages(streams, on_gap=on_gap, **options)) as pages:
         async for page in pages:
             for gap in page.gaps:
                 lost = gap.stream or "deleted streams"
                 click.echo(f"cute: records of {lost} up to index {gap.through} are gone", err=True)
-            yield None, page.records
+            # What arrives from now on is printed whatever its time.
+            yield (
+                None,
+                [
+                    each
+                    for each in page.records
+                    if (each.index or 0) > end or (each.timestamp or 0) >= since
+                ],
+            )
 
 
 async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
@@ -83,7 +101,7 @@ async def index_at(client: AsyncClient, streams: str, position: Position) -> int
         return page.after
     if (number := position.offset or 0) >= 0:
         return number
-    newest, end = await _newest(client, streams, -number, {"consistency": "linearizable"})
+    newest, end = await _newest(client, streams, -number, consistency="linearizable")
     return (newest[-1].index or 1) - 1 if newest else end
 
 
@@ -96,22 +114,61 @@ def _range(start: Position, stop: Position | None) -> dict[str, Any]:
         if stop.offset < 0:
             raise click.UsageError("with a pattern, --to takes a Raft index or a time")
         options["until"] = max(0, stop.offset - 1)
-    elif stop is not None and stop.timestamp is not None:
-        options["until"] = time_text(stop.timestamp)
     return options
 
 
+async def _pages(
+    client: AsyncClient,
+    streams: str,
+    start: Position,
+    stop: Position | None,
+    size: int,
+    **options: Any,
+) -> Pages:
+    """Yield the records of `[start, stop)` in pages of about `size`."""
+    since = start.timestamp or -inf
+    until = inf if stop is None or stop.timestamp is None else stop.timestamp
+    is_timed = (since, until) != (-inf, inf)
+    size = min(PAGE_RECORDS, max(size, _PAGE_RECORDS_MIN) if is_timed else size)
+    pages = client.read_log_pages(streams, page_records=size, **options, **_range(start, stop))
+    later = 0
+    async with aclosing(pages):
+        async for page in pages:
+            _tell_of_none(streams, page)
+            if not is_timed:
+                yield page
+                continue
+            early = [each for each in page.records if (each.timestamp or 0) < until]
+            yield replace(page, records=[each for each in early if (each.timestamp or 0) >= since])
+            before, later = later, later + len(page.records) - len(early)
+            if before < LATER_RECORDS_TOLD <= later:
+                await _tell_of_search(client, streams, int(until))
+
+
+async def _tell_of_search(client: AsyncClient, streams: str, until: int) -> None:
+    sys.stdout.buffer.flush()
+    cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
+    click.echo(
+        "cute: the search goes on among later records, since programs may have given some an"
+        f" earlier time. If none did, `--to {cut}` has the same records, sooner",
+        err=True,
+    )
+
+
 async def _newest(
-    client: AsyncClient, streams: str, count: int, options: dict[str, Any]
+    client: AsyncClient, streams: str, count: int, **options: Any
 ) -> tuple[list[Record], int]:
     """Return the `count` newest records, the newest first, and the index that they are as of."""
+    pages = _pages(client, streams, Position(), None, count, order="desc", **options)
+    return await _first(pages, count)
+
+
+async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
+    """Return the first `count` records, and the last Raft index of the pages' range."""
     records: list[Record] = []
     end = 0
-    size = min(count, PAGE_RECORDS)
-    pages = client.read_log_pages(streams, order="desc", page_records=size, **options)
     async with aclosing(pages):
         while len(records) < count and (page := await anext(pages, None)):
-            _tell_of_none(streams, page)
             records += page.records
             end = max(end, page.until)
     return records[:count], end

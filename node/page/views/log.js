@@ -2,13 +2,13 @@
 
 import { plural } from "../format.js";
 import { Empty, Failure } from "../parts.js";
-import { useLog } from "../reading.js";
+import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
 import { Row } from "./record.js";
 
 export function Log({ query }) {
-  const asked = { streams: query.streams || "*", key: query.key, until: query.until };
+  const asked = { streams: query.streams || "*", key: query.key, until: query.until, jump: query.jump };
   const isFollowing = query.follow === "1";
   const identity = JSON.stringify([asked, isFollowing]);
   return html`<h1>Log</h1>
@@ -27,7 +27,7 @@ function Finder({ asked, isFollowing }) {
     />`;
   const submit = (event) => {
     event.preventDefault();
-    go(["log"], { ...wanted, streams: wanted.streams.trim() });
+    go(["log"], { ...wanted, streams: wanted.streams.trim(), jump: null });
   };
   return html`<form class="finder" onSubmit=${submit}>
     ${field("streams", "Streams: orders-*,stock")} ${field("key", "Key")}
@@ -37,7 +37,7 @@ function Finder({ asked, isFollowing }) {
       class="button"
       role="button"
       aria-pressed=${isFollowing}
-      href=${link(["log"], { ...asked, until: null, follow: isFollowing ? null : "1" })}
+      href=${link(["log"], { ...asked, until: null, jump: null, follow: isFollowing ? null : "1" })}
       >${isFollowing ? "Stop following" : "Follow live"}</a
     >
   </form>`;
@@ -51,6 +51,7 @@ function Found({ asked, isFollowing }) {
       ${streams !== undefined && `${plural(streams, "stream")}, in the order of their commits. `}
       ${isFollowing && "Live: new records appear at the top. "}
       ${hasSkipped && "Some were passed over: they come faster than anybody reads."}
+      ${isTime(asked.until) && (asked.jump || !records.length) && html`<${Jump} asked=${asked} />`}
     </p>
     <ul class="records log" aria-label="Records" aria-busy=${Boolean(isBusy)}>
       ${records.map(
@@ -72,3 +73,11 @@ function Found({ asked, isFollowing }) {
       </button>
     </p>`}`;
 }
+
+/** Records of an earlier time may be anywhere, and in a long log the search for them takes long. */
+const Jump = ({ asked }) =>
+  asked.jump
+    ? html`Records behind the first later one are left out, whatever their time.${" "}
+        <a href=${link(["log"], { ...asked, jump: null })}>Search them too</a>`
+    : html`The search begins with the newest record.${" "}
+        <a href=${link(["log"], { ...asked, jump: "1" })}>Jump to where that time was first reached</a>`;

@@ -65,7 +65,7 @@ function unquoted(value) {
 }
 
 /** A date or a time of day without a zone is one of this browser; the node reads all others. */
-function timeOf(typed) {
+export function timeOf(typed) {
   const [, day, clock] = typed.trim().match(/^(\d{4}-\d\d-\d\d)?[T ]?(\d\d:\d\d(?::[\d.]+)?)?$/) ?? [];
   if (!day && !clock) return typed;
   const today = new Date().toLocaleDateString("sv");

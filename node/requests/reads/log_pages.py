@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 
 from msgspec import UnsetType
 
-from ....common.moments import is_time_not_offset, looks_like_seconds, parse_place
+from ....common.moments import is_time_not_offset
 from ....common.units import KiB, MiB
 from ....replication.calls.reads import Reads
 from ....replication.errors import OffsetTrimmed, UnknownStream
@@ -34,7 +34,7 @@ from ..admission.context import Context
 from ..admission.turns import PAGE_US, TURN_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX
-from .log_query import LogQuery
+from .log_query import LogQuery, time_of
 from .pages import unpacked
 
 STREAMS_MAX: Final = 5_000
@@ -107,9 +107,9 @@ def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream
 async def range_of(context: Context, caller: Caller, query: LogQuery) -> Range:
     """Return the entries that the query means; without an end, up to INTEGER_MAX."""
     after, until = query.after, query.until
-    if not isinstance(query.timestamp, UnsetType):
-        since = await _last_before(context, caller, query, "timestamp", query.timestamp)
-        after = max(after, since)
+    for name, moment in (("timestamp", query.timestamp), ("from_time", query.from_time)):
+        if not isinstance(moment, UnsetType):
+            after = max(after, await _last_before(context, caller, query, name, moment))
     if isinstance(until, UnsetType):
         until = INTEGER_MAX
     elif isinstance(until, str) or is_time_not_offset(until, None):
@@ -121,12 +121,7 @@ async def _last_before(
     context: Context, caller: Caller, query: LogQuery, name: str, moment: int | str
 ) -> int:
     """Return the last entry before a record of that time or later, else the applied index."""
-    try:
-        ms = parse_place(moment) if isinstance(moment, str) else moment
-    except ValueError as error:
-        raise invalid(name, str(error)) from error
-    if looks_like_seconds(ms):
-        raise invalid(name, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+    ms = time_of(name, moment)
     reads, share = context.live_replica().reads, Share()
     last = reads.order.applied_index
     for stream in streams_of(context, caller, query):

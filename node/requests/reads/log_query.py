@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from math import inf
 from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from ....common.headers import HEADER_LIST, from_stored
+from ....common.moments import looks_like_seconds, parse_place
 from ....replication.order.places import Place
 from ....replication.patterns import Patterns, patterns_of
 from ....storage.batches.record import StoredRecord
@@ -35,6 +37,10 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     timestamp: Count | str | UnsetType = UNSET
     """Leave out the entries before the first record at or after this time. In ms since the Unix
     epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`."""
+    from_time: Count | str | UnsetType = UNSET
+    """Return only records with this time or a later one, wherever they are; as `timestamp`."""
+    to_time: Count | str | UnsetType = UNSET
+    """Return only records with an earlier time, wherever they are: the whole range is scanned."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records. With `desc` the newest come first, and `next` is the next `until`."""
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 500
@@ -62,6 +68,10 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             raise invalid("within", "wanted the `within` of an answer, or nothing")
         if "" in self.headers:
             raise invalid("header.", "wanted the name of a header behind the dot")
+        for name in ("from_time", "to_time"):
+            if (moment := getattr(self, name)) is not UNSET:
+                # Fixed here, or `-10m` would move on while events are sent.
+                msgspec.structs.force_setattr(self, name, time_of(name, moment))
 
     @property
     def patterns(self) -> Patterns:
@@ -72,9 +82,11 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         return Place(*map(int, self.within.split("."))) if self.within else None
 
     def filter(self) -> Callable[[StoredRecord], bool] | None:
-        """Return the test of `key` and headers; None if every record passes."""
-        if self.key is UNSET and not self.headers:
+        """Return the test of key, headers and times; None if every record passes."""
+        if self.key is self.from_time is self.to_time is UNSET and not self.headers:
             return None
+        since = self.from_time if isinstance(self.from_time, int) else -inf
+        until = self.to_time if isinstance(self.to_time, int) else inf
         key = None if isinstance(self.key, UnsetType) else self.key.encode(errors="surrogateescape")
         wanted = [
             (name, {_ESCAPED.sub(r"\1", each) for each in _VALUE.findall(f",{text}")})
@@ -82,7 +94,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
         ]
 
         def passes(record: StoredRecord) -> bool:
-            if key is not None and record.key != key:
+            if (key is not None and record.key != key) or not since <= record.timestamp < until:
                 return False
             headers = record.headers
             if HEADER_LIST in headers:
@@ -90,3 +102,14 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             return all(headers.get(name) in values for name, values in wanted)
 
         return passes
+
+
+def time_of(name: str, moment: int | str) -> int:
+    """Return the time in the parameter `name`, in ms. Raises Problem `invalid_request`."""
+    try:
+        ms = parse_place(moment) if isinstance(moment, str) else moment
+    except ValueError as error:
+        raise invalid(name, str(error)) from error
+    if looks_like_seconds(ms):
+        raise invalid(name, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+    return ms

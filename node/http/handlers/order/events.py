@@ -79,7 +79,8 @@ class LogEvents(OpenRead):
     def feed_key(self) -> Hashable:
         query, token = self._query, self.request.caller.token
         rights = None if token is None else (token.role, *token.streams)
-        return self._encode, query.streams, query.key, frozenset(query.headers.items()), rights
+        filters = query.key, frozenset(query.headers.items()), query.from_time, query.to_time
+        return self._encode, query.streams, filters, rights
 
     async def _step(self) -> bool:
         context, caller = self._context, self.request.caller
