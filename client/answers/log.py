@@ -33,8 +33,8 @@ class LogPage:
 
     records: list[Record]
     next: int
-    """The `after` of the next page, and the number to store with what was made of this one. With
-    `order` "desc" the next page's `until`."""
+    """The `after` of the next page; with `order` "desc" its `until`. To resume later, store
+    `place`."""
     more: bool
     """True if the page ends before its range does, as far as the node has applied that."""
     gaps: list[LogGap]
@@ -53,8 +53,19 @@ class LogPage:
     entry before it then."""
     cluster: str | None = None
     """Id of the cluster; the Raft indexes mean nothing in another one."""
+    began: int = 0
+    """The applied index at which the reader began with all that was kept, else 0. What had been
+    removed by then is no gap to it."""
     _batches: list[tuple[int, str]] = field(default_factory=list, repr=False, compare=False)
     """For each record the number of its batch within its entry, and its stream's id."""
+
+    @property
+    def place(self) -> str:
+        """The text to store with what was made of this page, and to resume upwards with as `after`.
+
+        It has `next`, `began`, `within` and `cluster`.
+        """
+        return f"{self.next}/{self.began}/{self.within or ''}/{self.cluster or ''}"
 
 
 class _Row(msgspec.Struct, array_like=True, gc=False):

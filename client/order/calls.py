@@ -37,7 +37,7 @@ class LogCalls(GroupCalls):
     async def read_log_page(
         self,
         streams: Streams,
-        after: int = 0,
+        after: int | str = 0,
         until: int | str | datetime | None = None,
         *,
         limit: int = 500,
@@ -60,7 +60,7 @@ class LogCalls(GroupCalls):
         """
         options = LogOptions(
             streams,
-            after,
+            0,
             until,
             limit,
             max_bytes,
@@ -73,13 +73,13 @@ class LogCalls(GroupCalls):
             max_lag_ms,
             within,
             cluster,
-        )
+        ).at(after)
         return await self._log_page(options, timeout)
 
     def read_log_pages(
         self,
         streams: Streams,
-        after: int = 0,
+        after: int | str = 0,
         until: int | str | datetime | None = None,
         *,
         limit: int | None = None,
@@ -102,8 +102,9 @@ class LogCalls(GroupCalls):
         that time or later. `order` "desc" yields the newest first. `key` and `headers` filter:
         `{"type": ["Paid", "Sent"]}`. `limit` takes the entries that fit, the first at least.
 
-        Records share their `index` with all others of their entry, so go on from a page's `next`.
-        `cluster`, from an earlier page, guards a stored index against a restored cluster.
+        Records share their `index` with all others of their entry, so store a page's `place`, and
+        pass it as `after`. Unlike a bare index it knows which removals are older than the reader,
+        and its cluster. `cluster`, from an earlier page, guards an index against a restored one.
 
         Raises Gap if records behind `after` were removed; with `on_gap` "skip" pages name that in
         `gaps` instead. Raises SessionLost if the log never reached `after`, or is not `cluster`'s.
@@ -112,7 +113,7 @@ class LogCalls(GroupCalls):
             page_records = min(page_records, checked_count("limit", limit, least=1))
         options = LogOptions(
             streams,
-            after,
+            0,
             until,
             page_records,
             PAGE_BYTES,
@@ -123,7 +124,7 @@ class LogCalls(GroupCalls):
             consistency=consistency,
             max_lag_ms=max_lag_ms,
             cluster=cluster,
-        )
+        ).at(after)
         pages = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end()
         return pages if limit is None else _limited(pages, limit, is_down=order == "desc")
 
@@ -139,7 +140,7 @@ class LogCalls(GroupCalls):
     def tail_log_pages(
         self,
         streams: Streams,
-        after: int = 0,
+        after: int | str = 0,
         *,
         timestamp: int | str | datetime | None = None,
         key: bytes | str | None = None,
@@ -183,7 +184,7 @@ class LogCalls(GroupCalls):
 
         def begin(lease: Lease, began: int, within: str | None) -> LogPages:
             first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
-            return LogPages(self._log_page, first, on_gap, began)
+            return LogPages(self._log_page, replace(first, began=began), on_gap)
 
         leave_node = self._caller.leave_node
         return LogConsumer(self, begin, leave_node, checked_group(group), patterns, member)
@@ -208,18 +209,20 @@ class LogCalls(GroupCalls):
                 refusal.add_note("This node is of an older build, which has no /v1/log.")
             raise
         session.see(page.index)
-        return replace(page, cluster=session.cluster)
+        began = page.index if options.is_first else options.began
+        gaps = [gap for gap in page.gaps if gap.at > options.began]
+        return replace(page, gaps=gaps, cluster=session.cluster, began=began)
 
 
 def _following(
     streams: Streams,
-    after: int,
+    after: int | str,
     key: bytes | str | None,
     headers: Headers | None,
     cluster: str | None,
 ) -> LogOptions:
-    options = LogOptions(streams, after, None, PAGE_RECORDS, PAGE_BYTES, None, key, headers)
-    return replace(options, wait_ms=POLL_MS, cluster=cluster)
+    options = LogOptions(streams, 0, None, PAGE_RECORDS, PAGE_BYTES, None, key, headers)
+    return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
 
 
 async def _with_news(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:

@@ -3,7 +3,7 @@
 Its group's offset is the Raft index up to which all is done. The commit's metadata has the rest,
 each number with 19 digits, so that a later text is the larger one:
 
-    BEGAN                               as `LogPages.began`
+    BEGAN                               as `LogPage.began`
     BEGAN/INDEX.NUMBER.STREAM.OFFSET    and the `within` behind the last done record of an entry
 """
 
@@ -29,7 +29,6 @@ _METADATA = re.compile(r"([0-9]{19})(?:/([0-9.]+))?")
 class LogConsumer(Consumer):
     """A `Consumer` of many streams, in the order of their commits."""
 
-    _reader: LogPages
     _page: LogPage
     """The page that the record in hand and the unread ones are of."""
 
@@ -46,8 +45,8 @@ class LogConsumer(Consumer):
 
         def follow(lease: Lease) -> AsyncGenerator[LogPage, None]:
             noted = _METADATA.fullmatch(lease.metadata)
-            self._reader = begin(lease, int(noted[1]), noted[2]) if noted else begin(lease, 0, None)
-            return self._reader.for_ever(leave_node)
+            reader = begin(lease, int(noted[1]), noted[2]) if noted else begin(lease, 0, None)
+            return reader.for_ever(leave_node)
 
         super().__init__(log, follow, group, f"@{patterns}", member)
         self._idle_since = monotonic()
@@ -72,7 +71,7 @@ class LogConsumer(Consumer):
         number, stream_id = page._batches[-len(unread) - 1]
         place = record.index, number, int(stream_id.rpartition("-")[2]), record.offset + 1
         within = ".".join([f"{each:019}" for each in place])
-        return Progress(record.index - 1, f"{self._reader.began:019}/{within}")
+        return Progress(record.index - 1, f"{page.began:019}/{within}")
 
     def _whole(self, index: int) -> Progress:
-        return Progress(index, f"{self._reader.began:019}")
+        return Progress(index, f"{self._page.began:019}")

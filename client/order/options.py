@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TypeAlias
 
@@ -15,6 +16,8 @@ from ..protocol.wire import quoted
 
 _LAST_MS = 253_402_300_799_999
 """The last time that a datetime has."""
+_PLACE = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
+"""`LogPage.place`, or an index that a column of texts has kept."""
 
 Streams: TypeAlias = str | Sequence[str]
 """Names and patterns of streams: a list, or one text with commas."""
@@ -40,6 +43,8 @@ class LogOptions:
     max_lag_ms: int | None = None
     within: str | None = None
     cluster: str | None = None
+    began: int = 0
+    """As in `LogPage`."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -67,6 +72,26 @@ class LogOptions:
             query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_place)
         return query | _header_parameters({} if self.headers is None else self.headers)
 
+    def at(self, after: int | str) -> LogOptions:
+        """Return the options of a read behind a Raft index or a page's `place`."""
+        if not isinstance(after, str):
+            return replace(self, after=after)
+        if not (found := _PLACE.fullmatch(after)):
+            raise ValueError(f"after: a Raft index or a page's place is wanted, not {after!r}")
+        index, began, within, cluster = found.groups()
+        return replace(
+            self,
+            after=int(index),
+            began=int(began or 0),
+            within=self.within or within or None,
+            cluster=self.cluster or cluster or None,
+        )
+
+    @property
+    def is_first(self) -> bool:
+        """True if the reader has no place yet, and wants all that is kept."""
+        return not (self.after or self.began)
+
     def behind(self, page: LogPage, *, is_endless: bool) -> LogOptions:
         """Return the options of the page that follows; the first one has fixed the range."""
         after, until = page.next, None if is_endless else page.until
@@ -84,6 +109,7 @@ class LogOptions:
             wait_ms=self.wait_ms,
             within=page.within,
             cluster=page.cluster,
+            began=page.began,
         )
 
 

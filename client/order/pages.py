@@ -23,12 +23,9 @@ ReadPage: TypeAlias = Callable[[LogOptions], Awaitable[LogPage]]
 class LogPages:
     """One reader's way through the order."""
 
-    def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap, began: int = 0) -> None:
+    def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap) -> None:
         """Begin as `options` say. Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
         checked_choice("on_gap", on_gap, get_args(OnGap))
-        self.began = began
-        """The applied index at which a reader began with all that was kept, else 0. What had been
-        removed by then is no gap to it."""
         self._read = read
         self._options = options
         self._on_gap = on_gap
@@ -63,14 +60,17 @@ class LogPages:
     async def _next(self, *, is_endless: bool) -> LogPage:
         """Read a page, and leave in it only the gaps that are news."""
         options = self._options
-        is_first = not (options.after or self.began)
         # A first page that waited could not tell old removals from those during its wait.
-        page = await self._read(replace(options, wait_ms=0) if is_first else options)
-        if is_first:
-            self.began = page.index
-        gaps = [gap for gap in page.gaps if gap.at > self.began and gap not in self._told]
+        page = await self._read(replace(options, wait_ms=0) if options.is_first else options)
+        gaps = [gap for gap in page.gaps if gap not in self._told]
         if gaps and self._on_gap == "raise":
-            raise _as_error(gaps, options.after)
+            error = _as_error(gaps, options.after)
+            if not options.began:
+                error.add_note(
+                    "If this resumes a read from 0, the removal may be older than that read: store"
+                    " a page's `place`, not its `next`."
+                )
+            raise error
         self._told = page.gaps
         self._options = options.behind(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
