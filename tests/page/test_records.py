@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 
 from cute_logger.client import AsyncClient, Record
@@ -159,3 +160,33 @@ async def test_the_log_ends_at_a_time_by_the_records_own(shared_cluster: Process
     tab = await visit(f"{shared_cluster.url('n1')}/#/log?streams=timed&until=2025-02-02")
     await tab.get_by_text("in the order of their commits").wait_for()
     assert ["imported" in each for each in await tab.locator("summary").all_inner_texts()] == [True]
+
+
+async def test_a_search_says_how_far_it_has_come(shared_cluster: ProcessCluster, visit) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("far")
+        await log.produce("far", "wanted", key="k")
+        for _ in range(45):
+            await log.produce("far", "other")
+        await log.lease("far", "far", member="somebody", ttl_ms=600_000)
+    tab = await visit(f"{shared_cluster.url('n1')}/#/groups/far")
+    await tab.get_by_text("somebody for ").wait_for()
+    may_answer = asyncio.Event()
+
+    async def entry_by_entry(route) -> None:
+        await may_answer.wait()
+        await route.continue_(url=f"{route.request.url}&max_bytes=1")
+
+    await tab.route(re.compile(r"/v1/log\?"), entry_by_entry)
+    await tab.goto(f"{shared_cluster.url('n1')}/#/log?streams=far&key=k")
+    await tab.get_by_text("Looking …").wait_for()
+    may_answer.set()
+    await tab.get_by_text("The search has paused").wait_for()
+    assert "None of those kept" not in await tab.inner_text("main")
+    await tab.get_by_role("button", name="Look further").click()
+    await tab.get_by_text("1 record, and no more.").wait_for()
+    assert (await tab.inner_text(".columns")).split() == ["Index", "Stream", "Time", "Key", "Value"]
+    await tab.goto(f"{shared_cluster.url('n1')}/#/streams/far?by=key&q=k")
+    await tab.locator(".columns", has_text="Offset").wait_for()
+    await tab.get_by_text("1 record, and no more.").wait_for()

@@ -97,7 +97,7 @@ function Member({ of: { lease, jobs } }) {
   if (!lease && jobs) return html`workers <small>${countsOf(jobs)}</small>`;
   if (!lease) return html`<i>nobody</i>`;
   const left = Math.ceil(lease.expires_in_ms / 1000) * 1000;
-  return html`<span class="data">${lease.member}</span>
+  return html`<span class="data">${lease.member}</span>${" "}
     <small>${left ? `for ${span(left)}` : "expired"}</small>`;
 }
 

@@ -5,6 +5,7 @@ import { Empty, Failure } from "../parts.js";
 import { isTime, useLog } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
+import { Columns, Outcome } from "./found.js";
 import { Row } from "./record.js";
 
 export function Log({ query }) {
@@ -44,8 +45,8 @@ function Finder({ asked, isFollowing }) {
 }
 
 function Found({ asked, isFollowing }) {
-  const { records, streams, isBusy, hasSkipped, problem, more } = useLog(asked, isFollowing);
-  const isEmpty = !records.length && !isBusy && !problem;
+  const found = useLog(asked, isFollowing);
+  const { records, streams, isBusy, hasSkipped, problem } = found;
   return html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${streams !== undefined && `${plural(streams, "stream")}, in the order of their commits. `}
@@ -53,6 +54,7 @@ function Found({ asked, isFollowing }) {
       ${hasSkipped && "Some were passed over: they come faster than anybody reads."}
       ${isTime(asked.until) && (asked.jump || !records.length) && html`<${Jump} asked=${asked} />`}
     </p>
+    ${records.length > 0 && html`<${Columns} isLog />`}
     <ul class="records log" aria-label="Records" aria-busy=${Boolean(isBusy)}>
       ${records.map(
         (record) => html`<${Row}
@@ -62,16 +64,16 @@ function Found({ asked, isFollowing }) {
         />`,
       )}
     </ul>
-    ${isEmpty &&
-    html`<${Empty} title=${more ? "Nothing so far" : "No records"}>
+    ${!isFollowing &&
+    html`<${Outcome} found=${found}>
       ${streams ? "None of those kept match." : `No stream matches ${asked.streams}.`}
     <//>`}
-    ${more &&
-    html`<p>
-      <button type="button" disabled=${isBusy} onClick=${more}>
-        ${isBusy ? "Looking …" : isEmpty ? "Look further" : "More"}
-      </button>
-    </p>`}`;
+    ${isFollowing &&
+    !records.length &&
+    !problem &&
+    html`<${Empty} title=${isBusy ? "Looking …" : "Nothing so far"}>
+      ${streams === 0 && `No stream matches ${asked.streams}.`}
+    <//>`}`;
 }
 
 /** Records of an earlier time may be anywhere, and in a long log the search for them takes long. */

@@ -1,10 +1,11 @@
 // The records of a stream: found by offset, time, key, index or query, or followed as they come.
 
 import { count } from "../format.js";
-import { Empty, Failure } from "../parts.js";
+import { Failure } from "../parts.js";
 import { usePages, useTail } from "../reading.js";
 import { go, link } from "../router.js";
 import { html, useState } from "../vendor/preact.js";
+import { Columns, Outcome } from "./found.js";
 import { QueryFields } from "./query.js";
 import { Row } from "./record.js";
 
@@ -84,20 +85,12 @@ function Finder({ stream, asked }) {
 
 function Pages({ stream, asked, opened }) {
   const found = usePages(stream, asked);
-  const isEmpty = !found.records.length && !found.isBusy && !found.problem;
   return html`<${Failure} problem=${found.problem} />
     ${asked.by === "index" && html`<${Meant} stream=${stream} asked=${asked} />`}
     <${List} stream=${stream} records=${found.records} opened=${opened} isBusy=${found.isBusy} />
-    ${isEmpty &&
-    html`<${Empty} title=${found.more ? "Nothing so far" : "No records"}>
+    <${Outcome} found=${found}>
       ${asked.by === "newest" ? html`<${First} stream=${stream} />` : noneIn(stream)}
-    <//>`}
-    ${found.more &&
-    html`<p>
-      <button type="button" disabled=${found.isBusy} onClick=${found.more}>
-        ${found.isBusy ? "Looking …" : isEmpty ? "Look further" : "More"}
-      </button>
-    </p>`}`;
+    <//>`;
 }
 
 const noneIn = ({ name, all }) =>
@@ -132,7 +125,8 @@ function Tail({ stream }) {
 }
 
 const List = ({ stream, records, opened, isBusy }) =>
-  html`<ul class="records" aria-label="Records" aria-busy=${Boolean(isBusy)}>
+  html`${records.length > 0 && html`<${Columns} />`}
+  <ul class="records" aria-label="Records" aria-busy=${Boolean(isBusy)}>
     ${records.map(
       (record) => html`<${Row}
         key=${record.offset}

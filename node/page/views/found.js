@@ -1,0 +1,29 @@
+// What stands around a list of records: its headings, and how far the search has come.
+
+import { plural } from "../format.js";
+import { Empty } from "../parts.js";
+import { html } from "../vendor/preact.js";
+
+/** The headings above rows of one stream, or with `isLog` of the one order. */
+export const Columns = ({ isLog }) =>
+  html`<div class=${isLog ? "columns log" : "columns"}>
+    ${(isLog ? ["Index", "Stream"] : ["Offset"]).concat("Time", "Key", "Value").map((name) => html`<span>${name}</span>`)}
+  </div>`;
+
+/** `found`: `{records, isBusy, problem, more}`. The children say that there is no record at all. */
+export function Outcome({ found: { records, isBusy, problem, more }, children }) {
+  const isEmpty = !records.length && !problem;
+  if (isEmpty && isBusy) return html`<${Empty} title="Looking …" />`;
+  if (isEmpty && !more) return html`<${Empty} title="No records">${children}<//>`;
+  const isWhole = !(more || isBusy || problem);
+  return html`${isEmpty &&
+    html`<${Empty} title="Nothing so far">The search has paused: there are more records to look at.<//>`}
+    <p>
+      ${(more || isBusy) &&
+      html`<button type="button" disabled=${isBusy} onClick=${more}>
+          ${isBusy ? "Looking …" : isEmpty ? "Look further" : "More"}
+        </button>${" "}`}
+      ${records.length > 0 &&
+      html`<small>${plural(records.length, "record")}${isWhole ? ", and no more." : " so far."}</small>`}
+    </p>`;
+}
