@@ -85,6 +85,11 @@ class Consumer:
         for task in self._upkeep:
             # The loop raises their failures; with a closed client nobody may come to it any more.
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+        try:
+            await self._held.until_watched(keeping)
+        except BaseException as error:
+            await self.__aexit__(type(error), error, error.__traceback__)
+            raise
         return self
 
     async def __aexit__(

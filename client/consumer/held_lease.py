@@ -10,7 +10,7 @@ import asyncio
 import logging
 import secrets
 from contextlib import suppress
-from typing import NoReturn
+from typing import Any, NoReturn
 
 from ..answers.groups import Lease
 from ..calls.groups import GroupCalls
@@ -28,6 +28,13 @@ TRY_S = 2.0
 """Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit in before the lease ends."""
 LOOK_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
+_WATCHED_POLL_S = 0.005
+"""First interval of polling for the first held renewal; it doubles."""
+
+
+def _first_ttl_ms() -> int:
+    """Return the lifetime before the first renewal: shorter, so that the renewal shows."""
+    return TTL_MS * 4 // 5
 
 
 class HeldLease:
@@ -49,8 +56,10 @@ class HeldLease:
         while True:
             asked_at = uptime_s()
             try:
-                lease = await self._renewed()
-                self._ends_at = asked_at + TTL_MS / 1000
+                lease = await self._log.lease(
+                    self._group, self._stream, member=self._holder, ttl_ms=_first_ttl_ms()
+                )
+                self._ends_at = asked_at + _first_ttl_ms() / 1000
                 return lease
             except CuteError as failure:
                 # After an unanswered attempt the refusal comes as an OutcomeUnknown's `last_code`.
@@ -65,6 +74,19 @@ class HeldLease:
                 while await self._is_taken():
                     await asyncio.sleep(LOOK_S)
 
+    async def until_watched(self, keeping: asyncio.Task[Any]) -> None:
+        """Wait, for `TRY_S` at most, until the leader holds the first renewal of `keeping`.
+
+        Until then no node would notice this process's death. Only a read can tell, since the
+        renewal's answer comes when the watch is over.
+        """
+        pause_s = _WATCHED_POLL_S
+        with suppress(CuteError, TimeoutError):  # the lease is good without a watch, too
+            async with asyncio.timeout(TRY_S):
+                while not keeping.done() and await self._expires_in_ms() <= _first_ttl_ms():
+                    await asyncio.sleep(pause_s)
+                    pause_s *= 2
+
     async def _renewed(self, hold_ms: int = 0, timeout: float | None = None) -> Lease:
         return await self._log.lease(
             self._group,
@@ -78,15 +100,19 @@ class HeldLease:
     async def _is_taken(self) -> bool:
         """Tell whether any member holds the lease; a read, so polling adds no Raft entries."""
         try:
-            group = await self._log.group(self._group)
+            return await self._expires_in_ms() > 0
         except UnknownGroup:
             return False
         except CuteError as failure:
             if not failure.retryable:
                 raise
             return True
+
+    async def _expires_in_ms(self) -> int:
+        """Return the time left of whoever holds the lease, else 0. Raises UnknownGroup."""
+        group = await self._log.group(self._group)
         leases = [each.lease for each in group.streams if each.stream == self._stream]
-        return any(lease is not None and lease.expires_in_ms for lease in leases)
+        return max((lease.expires_in_ms for lease in leases if lease is not None), default=0)
 
     async def keep(self, lease: Lease) -> NoReturn:
         """Renew the lease for ever. Raises LeaseLost, UnknownStream if the stream was replaced, and

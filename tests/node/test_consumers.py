@@ -178,6 +178,35 @@ async def test_after_a_crash_another_member_goes_on_at_once(node, log: AsyncClie
             assert position.lease is not None
 
 
+DYING_SCRIPT = """
+import os, sys
+from cute_logger import Client
+from cute_logger.client.consumer import held_lease
+held_lease.TTL_MS, held_lease.TRY_S, held_lease.HOLD_MS = 3_600_000, 60, 60_000
+with Client(sys.argv[1]) as log, log.consume("orders", group="billing"):
+    os._exit(9)
+"""
+
+
+async def test_who_crashes_as_its_block_begins_is_replaced_at_once(node, log: AsyncClient) -> None:
+    url = node.config.http_url
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_SCRIPT, url)
+    async with asyncio.timeout(SOON_S):
+        assert await process.wait() == 9
+        async with log.consume("orders", group="billing") as orders:
+            assert await taken(orders, 1) == [b"a"]
+
+
+async def test_who_gives_up_entering_leaves_no_lease(log: AsyncClient, monkeypatch) -> None:
+    async def give_up(*_: object) -> None:
+        raise asyncio.CancelledError
+
+    monkeypatch.setattr(held_lease.HeldLease, "until_watched", give_up)
+    with pytest.raises(asyncio.CancelledError):
+        await log.consume("orders", group="billing").__aenter__()
+    await log.lease("billing", "orders", member="another")
+
+
 async def test_a_lease_lasts_as_long_as_a_handler(
     node, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
