@@ -71,6 +71,8 @@ class LogPages:
                     " a page's `place`, not its `next`."
                 )
             raise error
+        if gaps:
+            _log.warning("removed records are skipped: %s", _as_error(gaps, options.after).detail)
         self._told = page.gaps
         self._options = options.behind(page, is_endless=is_endless)
         return replace(page, gaps=gaps)

@@ -91,6 +91,12 @@ class Tail:
             raise trimmed
         if self._on_gap == "raise":
             raise Gap(start, end, facts=trimmed.facts) from trimmed
+        _log.warning(
+            "removed records are skipped: offsets %d to %d of %s",
+            start,
+            end - 1,
+            self._source.stream,
+        )
         self._offset = end
 
     def _check_beyond(self, beyond: BeyondHighWatermark) -> None:

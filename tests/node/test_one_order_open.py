@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from typing import Any
 
 import pytest
@@ -159,6 +159,23 @@ async def test_a_consumer_hears_of_a_gap_and_moves_on_while_nothing_matches(node
     with pytest.raises(Gap):
         async with log.consume_log("o-*", group="g") as taken:
             await anext(taken)
+
+
+async def test_who_skips_a_gap_logs_it(log, caplog):
+    first = await log.produce("o-a", "done")
+    await log.commit_offset("g", "@o-*", first.index)
+    await log.produce("o-a", ["lost", "kept"])
+    await log.trim("o-a", 2)
+    async with log.consume_log("o-*", group="g", on_gap="skip") as taken:
+        assert (await anext(taken)).value == b"kept"
+    for tail in (
+        log.tail_log("o-*", first.index, on_gap="skip"),
+        log.tail("o-a", 1, on_gap="skip"),
+    ):
+        async with aclosing(tail):
+            assert (await anext(tail)).value == b"kept"
+    told = [each for each in caplog.records if "skipped" in each.message and "o-a" in each.message]
+    assert [each.levelname for each in told] == ["WARNING"] * 3
 
 
 async def test_a_token_reads_only_its_streams(start_node, tmp_path):

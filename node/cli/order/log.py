@@ -78,9 +78,6 @@ async def tail_order(
         end = (await client.read_log_page(streams, until=0)).index
     async with aclosing(client.tail_log_pages(streams, on_gap=on_gap, **options)) as pages:
         async for page in pages:
-            for gap in page.gaps:
-                lost = gap.stream or "deleted streams"
-                click.echo(f"cute: records of {lost} up to index {gap.through} are gone", err=True)
             # What arrives from now on is printed whatever its time.
             yield (
                 None,
