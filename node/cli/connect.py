@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from functools import wraps
@@ -25,6 +26,8 @@ FIRST_CONTACT_S = 5.0
 """Longest search for a first node; later calls wait longer, because nodes come back."""
 
 COMPLETION_S = 1.0
+
+SKIP_GAPS_HINT = "--skip-gaps goes on with the records that are kept"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -138,7 +141,7 @@ async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
 
     Raises ClusterUnreachable if none answers within 5 s, click.UsageError for a wrong URL.
     """
-    from ...client.errors import Unavailable
+    from ...client.errors import OffsetTrimmed, Unavailable
 
     async with client_of(kind, server) as client:
         with suppress(Unavailable):  # a node answered: what it lacks may come while it is tried
@@ -146,7 +149,31 @@ async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
         try:
             yield client
         except (TypeError, ValueError) as error:
-            raise click.UsageError(str(error)) from error
+            raise click.UsageError(_instead_of_pattern(error) or str(error)) from error
+        except OffsetTrimmed as error:
+            if "skip_gaps" in click.get_current_context().params:
+                error.add_note(SKIP_GAPS_HINT)
+            raise
+
+
+def _instead_of_pattern(error: Exception) -> str | None:
+    """Return what works, if `error` refuses a pattern that was given for a stream's name."""
+    context = click.get_current_context()
+    given = context.params.get("stream") or context.params.get("name") or ""
+    if not (is_pattern(given) and str(error).startswith(f"stream: {given!r}")):
+        return None
+    pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
+    by_key = f"`cute read {pattern} --key {key}` finds a key in many, and `-n 1` only its newest"
+    instead = {
+        "get": by_key,
+        "search": by_key,
+        "commit": f"a group's position in the one order of many is {shlex.quote(f'@{given}')}",
+    }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
+    return f"{pattern} is a pattern, and this command takes one stream: {instead}"
+
+
+def is_pattern(name: str) -> bool:
+    return "*" in name or "," in name
 
 
 @asynccontextmanager

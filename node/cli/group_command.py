@@ -161,11 +161,10 @@ async def commit(
     async with connected(server) as client:
         offset = await _offset_of(client, stream, position)
         receipt = await client.commit_offset(name, stream, offset, lease=lease)
-    print_result(
-        asdict(receipt),
-        f"{name} goes on at offset {receipt.offset} of {stream}, {receipt.lag} behind",
-        as_json=as_json,
-    )
+    told = f"at offset {receipt.offset} of {stream}, {receipt.lag} behind"
+    if stream.startswith("@"):
+        told = f"after index {receipt.offset} of {stream}, lag {receipt.lag} in Raft entries"
+    print_result(asdict(receipt), f"{name} goes on {told}", as_json=as_json)
 
 
 @group.command(

@@ -18,7 +18,7 @@ from typing import NamedTuple, NoReturn
 
 import click
 
-from .connect import ca_option, token_option
+from .connect import SKIP_GAPS_HINT, ca_option, token_option
 from .output import escaping_terminals
 
 FAILED, WRONG_USAGE, OUTCOME_UNKNOWN, UNREACHABLE, INTERRUPTED = 1, 2, 3, 4, 130
@@ -230,9 +230,11 @@ def _told(error: Exception) -> str:
 
 
 def _next_step(error: Exception) -> str | None:
-    """Return a hint for an unreachable cluster, a missing token, or a missing stream."""
+    """Return a hint for an unreachable cluster, a missing token or stream, or a gap."""
     from ...client.errors import ClusterUnreachable, Unauthenticated, UnknownStream
 
+    if SKIP_GAPS_HINT in getattr(error, "__notes__", ()):
+        return SKIP_GAPS_HINT
     if isinstance(error, Unauthenticated):
         return "--token-file FILE, or CUTE_TOKEN, has the token"
     if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:

@@ -6,7 +6,7 @@ import asyncio
 import json
 import signal
 import sys
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -21,8 +21,9 @@ from ...client.partitions import told
 from ...client.protocol.wire import json_shape
 from ...common.moments import END_MS
 from ...common.units import MiB
-from .connect import connected, on_loop, server_option, stream_argument
-from .order.log import is_pattern, read_order, tail_order
+from .connect import connected, is_pattern, on_loop, server_option, stream_argument
+from .order.gaps import ReadPages, past_gaps, skip_gaps_option
+from .order.log import read_order, tail_order
 from .order.partitions import by_time
 from .output import progress
 from .positions import Position, PositionType, tell_of_each
@@ -98,6 +99,7 @@ _key_option = click.option("--key", help="Only records with this key.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only so many, the newest.")
 @click.option("is_reverse", "--reverse", is_flag=True, help="The newest of the range first.")
+@skip_gaps_option
 @consistency_option
 @format_option
 @json_option
@@ -111,6 +113,7 @@ async def read(
     count_max: int | None,
     last: int | None,
     is_reverse: bool,
+    skip_gaps: bool,
     consistency: str,
     form: Format,
     as_json: bool,
@@ -140,6 +143,7 @@ async def read(
                 count_max=count_max,
                 is_reverse=is_reverse,
                 key=key,
+                on_gap="skip" if skip_gaps else "raise",
                 consistency=consistency,
             )
             await print_all(render, some, count_max)
@@ -152,6 +156,7 @@ async def read(
         }
         tell_of_each(len(ranges), start, stop)
         read: ReadPages = partial(client.read_pages, key=key, consistency=consistency)
+        read = partial(past_gaps, read) if skip_gaps else read
         until = None if stop is None else stop.timestamp
         if (start.timestamp, until) != (None, None):
             bounds = start.timestamp or -inf, inf if until is None else until
@@ -173,7 +178,6 @@ class Range(NamedTuple):
 Ranges = Mapping[str | None, Range]
 """Ranges to read by the partition's label, which is None for a stream without partitions."""
 Found = AsyncGenerator[tuple[str | None, list[Record]], None]
-ReadPages = Callable[..., AsyncGenerator[Page, None]]
 
 
 async def _between(
@@ -267,7 +271,7 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
 )
 @click.option("follows", "-f", "--follow", is_flag=True, help="Go on, which -n alone does not.")
 @_key_option
-@click.option("skip_gaps", "--skip-gaps", is_flag=True, help="Go on after records were removed.")
+@skip_gaps_option
 @format_option
 @json_option
 @server_option

@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...client.arguments import checked_patterns
 from ...client.calls.streams import StreamCalls
 from ...common.units import about_duration
+from ...replication.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
 from .output import Size, Span, Timestamp, print_facts, print_json, print_result, print_table
 
@@ -46,14 +48,18 @@ async def create(
         _show(await client.create_stream(name, config, partitions=partitions), as_json=as_json)
 
 
-@stream.command(epilog="Example: cute stream ls --json")
+@stream.command(epilog="Example: cute stream ls 'orders-*' --json")
+@click.argument("pattern", required=False)
 @server_option
 @json_option
 @on_loop
-async def ls(server: str | None, as_json: bool) -> None:
-    """List all streams."""
+async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
+    """List all streams, or those that PATTERN means: 'orders-*,stock'."""
     async with reaching(StreamCalls, server) as client:
         streams = await client.streams()
+        if pattern is not None:
+            wanted = Patterns(checked_patterns(pattern))
+            streams = [each for each in streams if wanted.match(each.name)]
     if as_json:
         print_json({"streams": [asdict(info) for info in streams]})
         return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import AsyncIterator, Sequence
 from itertools import islice
 from typing import cast
@@ -127,7 +128,12 @@ class Groups:
         StaleMember for a `committer`, which counts from feature level 6 on.
         """
         command = replace(self.command_of(commit), committer=committer)
-        return cast("CommitReceipt", await self._writes.call(command, timeout_s))
+        return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
+
+    def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
+        if not is_order(receipt.stream):
+            return receipt
+        return with_lag(receipt, self._reads.order.last_index)
 
     @property
     def keeps_negative_offsets(self) -> bool:
@@ -190,8 +196,11 @@ class Groups:
             for at, append in enumerate(transaction.appends)
             for condition in append.conditions
         ]
-        receipt = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
-        return cast("TransactionReceipt", receipt)
+        done = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
+        receipt = cast("TransactionReceipt", done)
+        if any(is_order(commit.stream) for commit in commits):
+            return dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
+        return receipt
 
     def command_of(self, commit: OffsetCommit) -> CommitOffset:
         """Build the command; below feature level 2, raise StreamReplaced in apply's place."""

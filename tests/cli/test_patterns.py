@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
+from functools import partialmethod
 
-from cute_logger.client import AsyncClient, TxAppend
+import pytest
+
+from cute_logger.client import AsyncClient, Client, TxAppend, TxCommit
 from cute_logger.node.cli.order import log as order_log
+from cute_logger.node.cli.read_command import FORMATS
 from support.command import cute_here, start_cute
 
 
@@ -111,3 +115,70 @@ async def test_a_tail_from_a_time_leaves_out_only_what_was_there_and_is_older(ur
     finally:
         tail.send_signal(signal.SIGINT)
         await tail.communicate()
+
+
+async def test_each_name_or_pattern_without_a_stream_is_told(url: str) -> None:
+    await written(url)
+    for words in (["read"], ["export"], ["tail", "-n", "9"]):
+        process = await start_cute(*words, "o-a,oo-b,x*", "--server", url)
+        stdout, stderr = await process.communicate()
+        assert len(stdout.splitlines()) == 2
+        told = [line for line in stderr.decode().splitlines() if "no stream" in line]
+        assert told == ["cute: no stream matches oo-b", "cute: no stream matches x*"]
+
+
+async def test_a_command_for_one_stream_says_what_takes_a_pattern(url: str) -> None:
+    for words, hint in {
+        "get o-* c7": "cute read 'o-*' --key c7",
+        "search o-a,o-b by-key --eq c7": "cute read o-a,o-b --key KEY",
+        "index create o-* by-key key": "cute stream ls 'o-*'",
+        "stream info o-*": "cute stream ls 'o-*'",
+        "group commit g o-* 0": "'@o-*'",
+    }.items():
+        done = await cute_here(*words.split(), "--server", url)
+        assert (done.code, hint in done.stderr) == (2, True), done.stderr
+
+
+async def test_streams_are_listed_by_a_pattern(url: str) -> None:
+    await written(url)
+    for pattern, names in {"o-*": ["o-a", "o-b"], "other, *b": ["o-b", "other"], "x": []}.items():
+        done = await cute_here("stream", "ls", pattern, "--json", "--server", url)
+        assert [each["name"] for each in json.loads(done.stdout)["streams"]] == names
+
+
+async def test_a_commit_in_the_order_tells_the_lag_that_the_group_has(url: str) -> None:
+    await written(url)
+    async with AsyncClient([url]) as log:
+        await log.produce("other", "moves the order on")
+        done = await cute_here("group", "commit", "g", "@o-*", "-1", "--server", url)
+        (position,) = (await log.group("g")).streams
+        assert position.lag == 1
+        assert done.stdout.endswith(b"of @o-*, lag 1 in Raft entries\n")
+        receipt = await log.transact([], [TxCommit("g", "@o-*", position.offset)])
+        assert receipt.commits[0].lag == 1
+
+
+async def test_a_read_goes_on_behind_a_gap_if_it_is_told_to(url: str) -> None:
+    first, *_ = await written(url)
+    async with AsyncClient([url]) as log:
+        await log.trim("o-b", 2)
+    for name, start, wanted in (("o-*", first, b"3\n4\n5\n"), ("o-b", 0, b"3\n")):
+        words = "read", name, "--from", str(start), "--server", url
+        stopped = await cute_here(*words)
+        assert (stopped.code, "--skip-gaps" in stopped.stderr) == (1, True)
+        assert (await cute_here(*words, "--skip-gaps")).stdout == wanted
+
+
+@pytest.mark.parametrize("name", ["o-*", "o-a"])
+async def test_an_export_goes_on_when_a_trim_overtakes_it(url: str, monkeypatch, name) -> None:
+    with Client([url]) as log:
+        log.create_stream("o-a")
+        for number in range(4):
+            log.produce("o-a", str(number))
+        render = FORMATS["json"]
+        monkeypatch.setitem(FORMATS, "json", lambda *some: log.trim("o-a", 3) and render(*some))
+        monkeypatch.setattr(order_log, "PAGE_RECORDS", 1)
+        one_by_one = partialmethod(AsyncClient.read_pages, page_records=1)
+        monkeypatch.setattr(AsyncClient, "read_pages", one_by_one)
+        done = await cute_here("export", name, "--skip-gaps", "--server", url)
+    assert [json.loads(line)["value"] for line in done.stdout.splitlines()] == ["0", "3"]

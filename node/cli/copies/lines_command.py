@@ -10,13 +10,15 @@ from __future__ import annotations
 
 import sys
 from contextlib import aclosing, nullcontext
+from functools import partial
 from itertools import count
 
 import click
 
-from ..connect import connected, json_option, on_loop, server_option
+from ..connect import connected, is_pattern, json_option, on_loop, server_option
 from ..lines import lines_of, opened, retyped, tell_file
-from ..order.log import is_pattern, read_order
+from ..order.gaps import ReadPages, past_gaps, skip_gaps_option
+from ..order.log import read_order
 from ..output import print_json, progress
 from ..positions import LocalPath, Position
 from ..read_command import FORMATS, partitions_of, print_all
@@ -30,9 +32,10 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 
 @click.command("export", epilog="Example: cute export orders > orders.jsonl")
 @click.argument("stream")
+@skip_gaps_option
 @server_option
 @on_loop
-async def export(stream: str, server: str | None) -> None:
+async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
     """Print all records of STREAM as lines of JSON, which `cute import` takes.
 
     They have offset, key, value, headers and time. Of a stream with several partitions one comes
@@ -42,12 +45,16 @@ async def export(stream: str, server: str | None) -> None:
     exported = 0
     async with connected(server) as client:
         if is_pattern(stream):
-            found = read_order(client, stream, Position(), consistency="linearizable")
+            on_gap = "skip" if skip_gaps else "raise"
+            found = read_order(
+                client, stream, Position(), consistency="linearizable", on_gap=on_gap
+            )
             tell_file(await print_all(FORMATS["json"], found))
             return
+        read: ReadPages = partial(past_gaps, client.read_pages) if skip_gaps else client.read_pages
         with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
             for name, told_as in await partitions_of(client, stream):
-                async with aclosing(client.read_pages(name, consistency="linearizable")) as pages:
+                async with aclosing(read(name, consistency="linearizable")) as pages:
                     async for page in pages:
                         text = FORMATS["json"](page.records, told_as)
                         sys.stdout.buffer.write(text)

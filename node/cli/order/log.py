@@ -16,6 +16,7 @@ from typing import Any, Literal
 import click
 
 from ....client import AsyncClient, LogPage, Record
+from ....client.arguments import checked_patterns
 from ....client.order.calls import PAGE_RECORDS
 from ..positions import Position
 
@@ -27,10 +28,6 @@ LATER_RECORDS_TOLD = 500_000
 """Records too late for `--to` after which the user is told why the search is not over."""
 _PAGE_RECORDS_MIN = 1000
 """Least page size where records are filtered by time."""
-
-
-def is_pattern(name: str) -> bool:
-    return "*" in name or "," in name
 
 
 async def read_order(
@@ -45,6 +42,7 @@ async def read_order(
     **options: Any,
 ) -> Records:
     """Yield the records of `[start, stop)`, or the `last` of them; `options` as in `read_log`."""
+    await _tell_of_none(client, streams)
     if start.offset is not None and start.offset < 0:
         last = min(-start.offset, last or -start.offset)
     if last is not None:
@@ -68,6 +66,7 @@ async def tail_order(
     on_gap: Literal["skip", "raise"],
 ) -> Records:
     """Yield the records from `start` on, or the `last` ones, and then all that come."""
+    await _tell_of_none(client, streams)
     options: dict[str, Any] = {"key": key} | _range(start, None)
     since, end = start.timestamp or -inf, 0
     if last is not None or (start.offset or 0) < 0:
@@ -91,6 +90,7 @@ async def tail_order(
 
 async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
     """Return the Raft index behind which a group goes on at `position`; a number is that index."""
+    await _tell_of_none(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
             streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
@@ -131,7 +131,6 @@ async def _pages(
     later = 0
     async with aclosing(pages):
         async for page in pages:
-            _tell_of_none(streams, page)
             if not is_timed:
                 yield page
                 continue
@@ -171,6 +170,8 @@ async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
     return records[:count], end
 
 
-def _tell_of_none(streams: str, page: LogPage) -> None:
-    if not page.streams:
-        click.echo(f"cute: no stream matches {streams}", err=True)
+async def _tell_of_none(client: AsyncClient, streams: str) -> None:
+    """Name on stderr each name or pattern that means no stream: it may be misspelt."""
+    for each in checked_patterns(streams).split(","):
+        if not (await client.read_log_page(each, until=0)).streams:
+            click.echo(f"cute: no stream matches {each}", err=True)

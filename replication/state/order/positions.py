@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Final
+from typing import Final, TypeVar
 
 from ...patterns import Patterns, patterns_of
-from ...types import GroupPosition
+from ...types import CommitReceipt, GroupPosition
 from ..stream import Stream
+
+P = TypeVar("P", GroupPosition, CommitReceipt)
 
 ORDER_ID: Final = 10**18 - 1
 """The stand-in's number, which no stream reaches. Its identity changes with the cluster's."""
@@ -25,7 +27,7 @@ def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> St
     return stream
 
 
-def with_lag(position: GroupPosition, last_index: Callable[[Patterns], int]) -> GroupPosition:
+def with_lag(position: P, last_index: Callable[[Patterns], int]) -> P:
     """Return the position with the newest entry of its streams as the high watermark.
 
     The applied index would leave a lag for ever, since every commit is an entry itself.
