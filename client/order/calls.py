@@ -178,7 +178,7 @@ class LogCalls(GroupCalls):
         patterns it begins anew. `member` is as in `consume`, the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
-        checked_position(f"@{patterns}")
+        position = checked_position(f"@{patterns}")
         options = _following(patterns, 0, key, headers, None)
         LogPages(self._log_page, options, on_gap)  # checks the arguments
 
@@ -187,7 +187,7 @@ class LogCalls(GroupCalls):
             return LogPages(self._log_page, replace(first, began=began), on_gap)
 
         leave_node = self._caller.leave_node
-        return LogConsumer(self, begin, leave_node, checked_group(group), patterns, member)
+        return LogConsumer(self, begin, leave_node, checked_group(group), position, member)
 
     async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
         session, wait_s = self._caller.session, options.wait_ms / 1000

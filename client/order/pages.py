@@ -29,7 +29,7 @@ class LogPages:
         self._read = read
         self._options = options
         self._on_gap = on_gap
-        self._told: list[LogGap] = []
+        self._told: set[LogGap] = set()
 
     async def to_end(self) -> AsyncGenerator[LogPage, None]:
         """Yield the pages of the range as it is when the first is read. Raises Gap."""
@@ -73,7 +73,7 @@ class LogPages:
             raise error
         if gaps:
             _log.warning("removed records are skipped: %s", _as_error(gaps, options.after).detail)
-        self._told = page.gaps
+        self._told = set(page.gaps)
         self._options = options.behind(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
 
@@ -84,7 +84,7 @@ def _as_error(gaps: list[LogGap], after: int) -> Gap:
         "trim": f"stream {gap.stream} was trimmed",
         "deleted": f"stream {gap.stream} was deleted",
     }.get(gap.why, "streams were deleted whose names are not known any more")
-    more = f"; so it is with {len(gaps) - 1} more" if len(gaps) > 1 else ""
+    more = f"; there are {len(gaps)} gaps in all" if len(gaps) > 1 else ""
     detail = f"{what}, with records up to entry {gap.through}, and the reader is at {after}{more}"
     facts = {"stream": gap.stream, "why": gap.why, "gaps": gaps}
     return Gap(after + 1, gap.through + 1, facts=facts, detail=detail)
