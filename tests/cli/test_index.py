@@ -76,7 +76,13 @@ async def test_records_are_found_by_query_and_time(url: str) -> None:
         found = await cute_here("search", "s", *words.split(), "--json", *server)
         assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == offsets, words
     found = await cute_here("search", "s", "code=7,x", "tag=7", *server)
-    assert found.stderr == 'no record has 7 or "x" in value:/code, and "7" in header:tags[]\n'
+    assert found.stderr == (
+        'no record has the number 7 (--text: the text) or "x" in value:/code,'
+        ' and "7" in header:tags[]\n'
+    )
+    found = await cute_here("search", "s", "code=500", *server)
+    assert found.stderr == "these have the number 500 (--text: the text) in value:/code\n"
+    assert not (await cute_here("search", "s", "code=500", "--text", *server)).stderr
     assert (await cute_here("search", "s", "nope=1", *server)).code == 1
 
 

@@ -152,7 +152,8 @@ async def _by_query(
     count_max: int | None,
     options: dict[str, Any],
 ) -> None:
-    """Print the records that match; if there are none, say how `read` understood the values."""
+    """Print the records that match; say how `read` understood the values if there are none, or
+    if a value might have meant a text."""
     names = dict.fromkeys(name for item in words for name, _ in item)
     sources = {name: (await client.index(stream, name)).on for name in names}
     items = [
@@ -161,7 +162,10 @@ async def _by_query(
     ]
     async with aclosing(client.query_pages(stream, items, **options)) as pages:
         count = await print_all(render, ((None, page.records) async for page in pages), count_max)
-    if count_max != 0 and not count:
+    values = [value for item in items for _, some in item for value in some]
+    if count and not all(isinstance(value, str | bytes) for value in values):
+        print(f"these have {described(items, sources)}", file=sys.stderr)
+    elif count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
         where = " in that range" if is_bounded else ""
         print(f"no record{where} has {described(items, sources)}", file=sys.stderr)

@@ -72,7 +72,13 @@ def described(
     """Return a query in words, with each value as it was understood."""
 
     def term(index: str, values: Sequence[TermValue]) -> str:
-        shown = (json.dumps(each, ensure_ascii=False, default=repr) for each in values)
-        return f"{' or '.join(shown)} in {sources[index]}"
+        return f"{' or '.join(map(_shown, values))} in {sources[index]}"
 
     return "; or ".join(", and ".join(term(*each) for each in item) for item in items)
+
+
+def _shown(value: TermValue) -> str:
+    shown = json.dumps(value, ensure_ascii=False, default=repr)
+    if isinstance(value, str | bytes):
+        return shown
+    return f"{'the number ' if type(value) in (int, float) else ''}{shown} (--text: the text)"
