@@ -14,6 +14,8 @@ _MEANT = {
     "since": "timestamp",
 }
 """Our names by those of other APIs, which their letters do not lead to."""
+_ALIKE = 0.6
+"""Likeness that one wrong letter in four leaves."""
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
@@ -28,6 +30,12 @@ def _nearest(name: str, known: tuple[str, ...]) -> str | None:
         return meant
     parts = _parts(name)
     return max(known, key=lambda each: _likeness(parts, _parts(each)), default=None)
+
+
+def is_near(name: str, other: str) -> bool:
+    """Return whether `name` may be `other` mistyped, or another API's word for it."""
+    is_alike = _likeness(_parts(name[:100]), _parts(other)) >= _ALIKE
+    return is_alike or _MEANT.get(name.lower()) == other
 
 
 def _likeness(these: frozenset[str], those: frozenset[str]) -> float:

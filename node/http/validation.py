@@ -14,7 +14,7 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect
 
-from ..nearest import nearest, unknown
+from ..nearest import is_near, nearest, unknown
 from ..requests.problems import Problem, invalid
 from ..requests.queries import OFFSET_HINTS
 
@@ -56,11 +56,13 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
         known = _fields(wanted, steps)
         if home := _home(wanted, steps, found["name"]):
             return invalid(_name([*steps, found["name"]]), f"belongs into {home}", nearest=home)
-        return invalid(
-            _name([*steps, found["name"]]),
-            unknown(what, found["name"], known),
-            nearest=nearest(found["name"], known),
-        )
+        name, near = _name([*steps, found["name"]]), nearest(found["name"], known)
+        detail = unknown(what, found["name"], known)
+        if instead := getattr(wanted, "INSTEAD", None):  # where else the name may belong
+            if not (near and is_near(found["name"], near)):
+                return invalid(name, f"unknown {what}. {instead}")
+            detail += f". {instead}"
+        return invalid(name, detail, nearest=near)
     if found := _MISSING.fullmatch(text):
         return invalid(_name([*steps, found["name"]]), f"this {what} is needed")
     steps = _named(came, steps, text)

@@ -246,3 +246,19 @@ async def test_queries_and_arrays_wait_for_their_feature_level(start_node, monke
         assert "older build" in (await node.refused(method, path, "not_ready", json=sent))["detail"]
     as_before = append | {"if": {"no_match": TAG | {"after": -1}}}
     await node.call("POST", RECORDS, status=200, json=as_before)
+
+
+@pytest.mark.parametrize(
+    ("query", "nearest"),
+    [
+        ("index=type&eq=Left&from_time=-10m", None),
+        ("level=ERROR&service=pay", None),
+        ("index=type&eq=Left&limt=1", "limit"),
+        ("index=type&eq=Left&sort=desc", "order"),
+    ],
+)
+async def test_a_search_by_get_points_to_the_query(node, log, query, nearest) -> None:
+    problem = await node.refused("GET", f"{SEARCH}?{query}", "invalid_request")
+    assert "POST" in problem["detail"]
+    assert problem.get("nearest") == nearest
+    assert ("nearest" in problem["detail"]) is (nearest is not None)

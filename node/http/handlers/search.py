@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Annotated, Final, Generic, Literal
+from typing import Annotated, ClassVar, Final, Generic, Literal
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -36,6 +36,12 @@ _HELD_BYTES: Final = 2 * PAGE_BYTES_MAX
 
 
 class SearchQuery(StreamQuery, frozen=True, kw_only=True):
+    INSTEAD: ClassVar[str] = (
+        "GET searches one index: ?index=level&eq=ERROR. For several terms or a range of time, POST"
+        ' a query to this path: {"any": [[{"index": "level", "eq": "ERROR"}, {"index": "service",'
+        ' "eq": "pay"}]], "from_time": "-10m"}'
+    )
+
     index: str
     """Name of a secondary index."""
     eq: str | UnsetType = UNSET
