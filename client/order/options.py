@@ -44,7 +44,7 @@ class LogOptions:
     within: str | None = None
     cluster: str | None = None
     began: int = 0
-    """As in `LogPage`."""
+    """The index up to which removals are no gaps, as in `LogPage`."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)

@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client
+from cute_logger import Client, UnknownKey
 from support.clocks import Clock
 from support.processes import CUTE, ProcessCluster, Site
 
@@ -114,4 +114,6 @@ async def test_a_key_is_forgotten_by_readers_then_disks_then_backups(
         with pytest.raises(LookupError):
             vault.seal("s3", "Cy Young")
         assert vault.unseal("s2", kept) == "Bob Stone"
+        with pytest.raises(UnknownKey):
+            vault.unseal("nobody", kept)
         assert not holders(data, b"Bob Stone")
