@@ -182,6 +182,18 @@ async def test_times_stand_for_entries(node, log):
     assert len(await log.read_log("o-*", until="end")) == 6
 
 
+async def test_from_time_and_to_time_choose_records_wherever_they_are(node, log):
+    base = 1_800_000_000_000
+    for number in (4, 0, 5, 2, 1, 3):
+        await log.produce(NAMES[number % 3], str(number), timestamp=base + number)
+    for query, wanted in (
+        ({"to_time": base + 3, "order": "desc"}, "120"),
+        ({"from_time": base + 2, "to_time": "2027-01-15T08:00:00.005Z"}, "423"),
+        ({"from_time": base + 5}, "5"),
+    ):
+        assert [each["value"] for each in await paged(node, limit=1, **query)] == [*wanted]
+
+
 async def test_partitions_and_kafka_batches_take_part(node, log):
     await log.create_stream("topic", partitions=3)
     for number, name in enumerate(["topic@2", "topic", "topic@1"]):
@@ -240,6 +252,37 @@ async def test_a_deleted_stream_is_a_gap_and_its_successor_another_stream(node, 
     await log.delete_stream("other")
     (gap,) = (await page(node, after=first.index))["gaps"]
     assert (gap["stream"], gap["through"], gap["why"]) == (None, lost.index, "forgotten")
+
+
+async def test_a_rebuild_resumes_from_its_place_and_hears_only_of_new_losses(node, log):
+    for name in NAMES * 3:
+        await log.produce(name, name)
+    await log.delete_stream("o-b")
+    await log.trim("o-c", 2)
+    first = await log.read_log_page("o-*", limit=1)
+    second = await log.read_log_page("o-*", first.place, limit=1)
+    assert (values(first.records + second.records), second.gaps) == (["o-a", "o-a"], [])
+    await node.restart()
+    async with AsyncClient([node.config.http_url]) as anew:
+        page = await anext(anew.tail_log_pages("o-*", after=first.place))
+        assert values(page.records) == ["o-a", "o-c", "o-a"]
+        assert values(await anew.read_log("o-*", second.place)) == ["o-c", "o-a"]
+        await anew.trim("o-a", 3)
+        with pytest.raises(Gap, match="o-a was trimmed") as raised:
+            await anew.read_log("o-*", second.place)
+        assert len(raised.value.facts["gaps"]) == 1
+        with pytest.raises(SessionLost):
+            await anew.read_log("o-*", first.place.replace(first.cluster, "another"))
+        with pytest.raises(ValueError, match="after"):
+            await anew.read_log("o-*", "yesterday")
+
+
+async def test_a_place_resumes_in_the_middle_of_an_entry(log, monkeypatch):
+    monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 1000)
+    await log.transact([TxAppend(name, [name * 100] * 2) for name in NAMES * 3])
+    first = await log.read_log_page("o-*")
+    assert first.within
+    assert first.records + await log.read_log("o-*", first.place) == await log.read_log("o-*")
 
 
 async def test_compaction_leaves_every_record_in_its_place(node, log):
@@ -306,6 +349,8 @@ async def test_the_blocking_client_reads_and_follows(node, log):
         ("after=-1", "after"),
         ("until=soon", "until"),
         ("timestamp=1800000000", "timestamp"),
+        ("to_time=1800000000", "to_time"),
+        ("from_time=soon", "from_time"),
         ("order=desc&wait_ms=5", "wait_ms"),
         ("within=1.2", "within"),
         ("header.=x", "header."),
