@@ -126,8 +126,9 @@ class Persistence:
     # ---- checkpoints
 
     def _maybe_checkpoint(self) -> None:
-        applied_index = self._machine.applied_index
-        if self._checkpointing or applied_index == self._checkpoint_index:
+        # A side stream goes when this node has settled its last link, which takes no entry.
+        has_changed = self._machine.applied_index != self._checkpoint_index or self._machine.deleted
+        if self._checkpointing or not has_changed:
             return
         if clock.now() < self._no_checkpoint_until:
             return

@@ -104,6 +104,30 @@ async def offsets(node: Any, path: str = "records", **query: Any) -> list[int]:
     return [record["offset"] for record in found["records"]]
 
 
+async def test_a_quiet_node_removes_the_files_of_a_settled_side(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The last entry is in a checkpoint before its link is settled here, and no other follows."""
+    node, step = shop.node, RunWork.step
+    await shop.fill()
+    path = await shop.side_file()
+    persistence = node.replica.reads._engine.background.persistence
+
+    def step_behind_a_checkpoint(work: RunWork) -> tuple[int, Outcome]:
+        is_covered = persistence.covered_index == shop.machine.applied_index
+        is_last = not shop.machine.streams["orders"].links
+        return step(work) if is_covered or not is_last else (0, Outcome.WAITS)
+
+    monkeypatch.setattr(RunWork, "step", step_behind_a_checkpoint)
+    shop._settle()
+    await node.until(lambda: not shop.machine.streams["orders"].links)
+    while shop.machine.sides:
+        if persistence.covered_index < shop.machine.applied_index:
+            persistence.renew()
+        await asyncio.sleep(0.02)
+    await node.until(lambda: not path.exists())
+
+
 @pytest.mark.parametrize("is_settled", [False, True])
 async def test_every_reader_gets_the_records(shop: Shop, is_settled: bool) -> None:
     node = shop.node
