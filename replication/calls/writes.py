@@ -295,9 +295,10 @@ class Writes:
             if isinstance(excess, DiskFull) and not may_be_repeat(command):
                 raise excess
             otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
+            is_plain = isinstance(command, AppendBatch) and command.if_offset is None
             if excess is not None:
                 guard = self._unless_repeat(command, lambda: self._excess_of(command) or otherwise)
-            elif passed_offset(engine.machine, command) is not None:
+            elif not is_plain and passed_offset(engine.machine, command) is not None:
                 passed = partial(passed_offset, engine.machine, command)
                 guard = self._unless_repeat(command, Confirmed(engine, passed, otherwise).judge)
         pending = Pending(command, body_bytes, settle, guard)

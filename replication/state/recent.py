@@ -149,7 +149,7 @@ class Recent:
         found: list[Batch] = []
         size = 0
         for batch in from_offset(batches, offset):
-            if is_link(batch):
+            if not batch.count and is_link(batch):  # the first test spares a call for each
                 return found or None
             size += batch.size
             if found and size > bytes_max:
