@@ -30,6 +30,8 @@ Until then they are served from memory, and the write-ahead log has them.
 """
 CHECKPOINT_AGAIN_S = 5.0
 """Pause after a checkpoint that found no room."""
+LONG_REPLAY = 2_000
+"""Entries to replay at the start, above which a checkpoint is taken as soon as that is done."""
 
 
 class Persistence:
@@ -50,6 +52,7 @@ class Persistence:
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
+        self._replays_long = journal.last_index - machine.applied_index > LONG_REPLAY
         self._no_checkpoint_until = float("-inf")
         self._checkpoint_index = machine.applied_index
         self._measured = (0, 0, 0)
@@ -74,6 +77,9 @@ class Persistence:
         if not self._is_repaired and is_synced and self._is_counted_on():
             self._is_repaired = True
             self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
+        if self._replays_long and is_synced:
+            # Otherwise a node that keeps dying within `checkpoint_s` takes longer at each start.
+            self._replays_long, self._checkpoint_at = False, clock.now()
         self._maybe_checkpoint()
 
     def _keep_cluster_id(self) -> None:

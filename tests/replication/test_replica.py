@@ -9,6 +9,7 @@ import pysyncobj.syncobj
 import pytest
 
 from cute_logger.replication.config import Limits
+from cute_logger.replication.disk import checkpoints
 from cute_logger.replication.errors import (
     BatchTooLarge,
     BeyondHighWatermark,
@@ -250,6 +251,20 @@ async def test_too_much_under_way_is_throttled_and_clears(make_cluster: MakeClus
     assert throttled
     assert all(isinstance(error, Throttled) for error in throttled)
     assert (await cluster.append(b"next")).first_offset == 20 - len(throttled)
+
+
+async def test_a_long_replay_is_not_repeated_at_the_next_start(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A node that is killed again and again never lives to its periodic checkpoint."""
+    monkeypatch.setattr(checkpoints, "LONG_REPLAY", 20)
+    cluster = await make_cluster(1, limits=Limits(checkpoint_s=3600))
+    for _ in range(30):
+        last = await cluster.append(b"v")
+    await cluster.crash("n1")
+    await cluster.start("n1")
+    persistence = (await cluster.leader())._engine.background.persistence
+    await until(lambda: persistence.covered_index >= last.index, "a checkpoint")
 
 
 async def test_a_deleted_stream_is_gone_on_every_node_and_after_a_restart(
