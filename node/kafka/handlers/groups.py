@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from ....replication.errors import UnknownGroup
+from contextlib import suppress
+
+from ....replication.errors import ReplicationError, UnknownGroup
+from ...requests.problems import Problem
 from ..calls import Call
 from ..groups.group import EMPTY
 from ..protocol.errors import COORDINATOR_NOT_AVAILABLE, NONE, Refusal, group_refusal_of
@@ -16,9 +19,12 @@ _DEAD = "Dead"
 async def find_coordinator(call: Call) -> Values:
     """Name the Raft leader, which coordinates every group."""
     broker = call.broker
-    await broker.know_leader()
-    cluster = broker.cluster
-    found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
+    found: list[Values] = []
+    # A node that is starting answers too: a closed connection ends aiokafka's producer.
+    with suppress(Problem, ReplicationError):
+        await broker.know_leader()
+        cluster = broker.cluster
+        found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
     answer = found[0] if found else {"id": -1, "host": "", "port": -1}
     if not found:
         answer |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "nobody leads at the moment"}

@@ -261,3 +261,14 @@ async def test_many_small_requests_and_one_that_takes_no_answers(node: Any) -> N
         await asyncio.sleep(0.2)
         assert node.context.answers.taken <= 3 * 1_000_200
     await node.until(lambda: not (node.context.answers.taken or node.context.under_way))
+
+
+async def test_a_node_that_starts_answers_a_search_for_the_coordinator(node: Any) -> None:
+    """aiokafka gives its producer up if the connection is closed instead."""
+    async with kafka(node.config.http) as end:
+        replica, node.context.replica = node.context.replica, None
+        try:
+            told = await end.ask("FindCoordinator", 2, name="g", kind=0)
+        finally:
+            node.context.replica = replica
+    assert told["error"] == 15

@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+from contextlib import suppress
 from functools import partial
 
 from aiokafka import (
@@ -38,16 +39,20 @@ class Handover(ConsumerRebalanceListener):
 
     async def on_partitions_revoked(self, _: object) -> None:
         async with self.busy:
-            if self.producer is not None:
+            await self.drop_producer()
+
+    async def drop_producer(self) -> None:
+        if self.producer is not None:
+            with suppress(KafkaError):
                 await self.producer.stop()
-            self.producer = None
+        self.producer = None
 
     async def on_partitions_assigned(self, _: object) -> None:
         print("joined 0", flush=True)
 
 
 async def copy() -> None:
-    """Copy in transactions; any error ends the program."""
+    """Copy in transactions. A producer fails if a node dies while it asks for its coordinator."""
     options = GROUP | {"group_id": NUMBERS, "isolation_level": "read_committed"}
     handover, consumer = Handover(), AIOKafkaConsumer(**AT, **options)
     consumer.subscribe([NUMBERS], listener=handover)
@@ -56,12 +61,17 @@ async def copy() -> None:
             found = await consumer.getmany(timeout_ms=50)
             async with handover.busy:
                 for place, records in found.items():
-                    if handover.producer is not None:
-                        await copy_some(handover.producer, place, records)
-                        continue
-                    handover.producer = AIOKafkaProducer(**AT, transactional_id=NUMBERS)
-                    await handover.producer.start()
-                    consumer.seek(place, await consumer.committed(place) or 0)
+                    try:
+                        if handover.producer is not None:
+                            await copy_some(handover.producer, place, records)
+                            continue
+                        handover.producer = AIOKafkaProducer(**AT, transactional_id=NUMBERS)
+                        await handover.producer.start()
+                        consumer.seek(place, await consumer.committed(place) or 0)
+                    except KafkaError as error:
+                        print(f"again {error!r}", flush=True)
+                        await handover.drop_producer()
+                        consumer.seek(place, records[0].offset)  # the next producer seeks anew
 
 
 async def copy_some(
