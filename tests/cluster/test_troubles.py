@@ -190,6 +190,12 @@ async def test_a_limit_is_near(ward: Ward) -> None:
         assert "9 of 10 idempotency keys of the last ten minutes in stream few" in told
         await client.delete_stream("few")
     await finds(ward, 0, None)
+    # Each node keeps these figures for some seconds, and the next test must not see them.
+    keys = [name for name in after if name.startswith("cute_limit_used") and "idempotency" in name]
+    assert len(keys) == 3
+    async with asyncio.timeout(60):
+        while any(map((await scrape(ward)).get, keys)):
+            await asyncio.sleep(0.1)
     check_raised(ward.folder, {"CuteLimitNear"}, before, after)
 
 
