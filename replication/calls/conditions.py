@@ -10,7 +10,6 @@ from ..errors import ConditionFailed, NotReady, Refused, unknown_stream
 from ..search.searches import Searches
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.machine import StateMachine
-from ..state.transactions import Trial
 
 
 async def guard_of(
@@ -79,8 +78,7 @@ def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
         stream = machine.streams[command.stream]
         refusal = stream.refusal_of(command, stream.next_offset)
     elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
-        trial = Trial(machine.streams, machine.producers, machine.groups, machine.positioned)
-        refusal = trial.refusal_of(command, machine.applied_term)
+        refusal = machine.refusal_of_transaction(command, machine.applied_term)
         # An earlier part may rely on a command that is still under way.
         at = refusal.facts.get("part_index") if refusal is not None else None
         if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):

@@ -159,10 +159,11 @@ class StateMachine(SideWork):
         at = self.log_time if is_timed else timestamp
         newest = command.max_timestamp
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
+        # A commit notes a link just before its batch. The codec does not tell: commands name any.
+        is_link = stream.links and stream.links[-1].base_offset == stream.next_offset
         batch = build_batch(
             command.body,
-            # A link has no records. Its codec does not tell: a command may name any.
-            count=0 if stream.links and stream.is_link_due else command.count,
+            count=0 if is_link else command.count,
             span=command.count,
             base_offset=stream.next_offset,
             timestamp=timestamp,
@@ -193,14 +194,17 @@ class StateMachine(SideWork):
             self.producers.remember(command.producer, stream.id, appended, self.log_time)
         return appended
 
+    def refusal_of_transaction(self, command: Transact, term: int) -> Refused | None:
+        """Return the refusal that the transaction would get now; nothing is changed."""
+        trial = Trial(self.streams, self.producers, self.groups, self.positioned)
+        return trial.refusal_of(command, term)
+
     def _transact(
         self, command: Transact, index: int, term: int, sides: Mapping[str, int] = _NO_SIDES
     ) -> TransactionReceipt | Refused:
         """Write all or nothing. An append to a stream in `sides` stands for that side's batches."""
         self.groups.tick(self._lease_time(command))
-        refusal = Trial(self.streams, self.producers, self.groups, self.positioned).refusal_of(
-            command, term
-        )
+        refusal = self.refusal_of_transaction(command, term)
         if refusal is not None:
             return refusal
         appended = [

@@ -216,11 +216,6 @@ class Stream:
         return any(offset in (link.base_offset, link.end_offset) for link in self.links)
 
     @property
-    def is_link_due(self) -> bool:
-        """True while a commit has noted a link, and is about to append its batch."""
-        return bool(self.links) and self.links[-1].base_offset == self.next_offset
-
-    @property
     def oldest_offset(self) -> int:
         """Offset of the oldest record; after compaction, reads may begin below it."""
         return self.segments.first_record(self.log_start_offset)

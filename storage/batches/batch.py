@@ -336,25 +336,18 @@ def rechained(batch: Batch, chain: bytes) -> Batch:
 
 def repacked(batch: Batch, body: Buffer) -> Batch:
     """Return the batch uncompressed and without its producer; `body` is `batch.unpacked()`."""
-    return build_batch(
-        body,
-        count=batch.count,
-        span=batch.span,
-        base_offset=batch.base_offset,
-        timestamp=batch.timestamp,
-        max_timestamp=batch.max_timestamp,
-        term=batch.term,
-        index=batch.index,
-        chain=batch.chain,
-        number=batch.number,
-    )
+    return _with_body(batch, body, CODEC_NONE, batch.number)
 
 
 def unplaced(batch: Batch) -> Batch:
     """Return a placed batch without its table, as clients understand it."""
+    return _with_body(batch, without_places(batch.body), batch.codec & ~CODEC_PLACED, 0)
+
+
+def _with_body(batch: Batch, body: Buffer, codec: int, number: int) -> Batch:
     return build_batch(
-        without_places(batch.body),
-        codec=batch.codec & ~CODEC_PLACED,
+        body,
+        codec=codec,
         count=batch.count,
         span=batch.span,
         base_offset=batch.base_offset,
@@ -363,6 +356,7 @@ def unplaced(batch: Batch) -> Batch:
         term=batch.term,
         index=batch.index,
         chain=batch.chain,
+        number=number,
     )
 
 
