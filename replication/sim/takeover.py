@@ -43,7 +43,9 @@ class Takeover:
         self._rng = Random(f"takeover {world.seed}")
         self._checks = SiteChecks(world, world.nodes)
         self._first = [world.nodes[name] for name in world.initial_members]
-        self._heir, self._other = (each for each in world.nodes.values() if each not in self._first)
+        self._successor, self._other = (
+            each for each in world.nodes.values() if each not in self._first
+        )
         self._numbers = count()
         self._old = self._first[0].members.cluster_id
 
@@ -54,7 +56,7 @@ class Takeover:
         for node in world.nodes.values():
             node.kill(power=False)
         world.begin_again(self._checks)
-        world.network.far = {self._heir.id, self._other.id}
+        world.network.far = {self._successor.id, self._other.id}
         world.network.line_s = self._rng.uniform(0.02, 0.1)
         for node in world.nodes.values():
             node.start_after(0.1)
@@ -64,8 +66,8 @@ class Takeover:
         world.checks = before
 
     def _play(self) -> None:
-        rng, heir, other = self._rng, self._heir, self._other
-        self._add(self._old, [heir, other], as_voter=False)
+        rng, successor, other = self._rng, self._successor, self._other
+        self._add(self._old, [successor, other], as_voter=False)
         self._cut(self._first)
         self._pass(rng.uniform(0.5, 3.0))
         self._check_loss()
@@ -73,8 +75,8 @@ class Takeover:
         for node in self._first if burns else ():
             node.kill(power=True)
         self._checks.replaced = None if is_rehearsal else self._old
-        heirs = [heir, other] if has_sibling else [heir]
-        new = [self._force(node, is_rehearsal=is_rehearsal) for node in heirs]
+        successors = [successor, other] if has_sibling else [successor]
+        new = [self._force(node, is_rehearsal=is_rehearsal) for node in successors]
         self._pass(1.0)
         met_at, is_whole = self._world.scheduler.now, rng.random() < 0.6
         self._world.network.heal()
@@ -85,7 +87,7 @@ class Takeover:
             self._pass(3.0)
             self._see_appends(self._old, *new)
             return
-        old = [node for node in self._world.nodes.values() if node not in heirs]
+        old = [node for node in self._world.nodes.values() if node not in successors]
         self._until(lambda: all(node.id in self._checks.fenced for node in old), "a fence")
         if burns and is_whole and self._checks.acks_of(self._old, met_at):
             self._fail("the old site acknowledges on its return", str(self._checks.acks[-1]))
@@ -141,11 +143,11 @@ class Takeover:
     def _check_loss(self) -> None:
         """Check that the leader does not say less than a take-over would lose now."""
         leader = self._leader(self._old)
-        if leader is None or leader.process is None or self._heir.process is None:
+        if leader is None or leader.process is None or self._successor.process is None:
             return
-        has, told = self._heir.process.core.journal.last_index, list[float]()
+        has, told = self._successor.process.core.journal.last_index, list[float]()
         lost = [each.at for each in self._checks.acks if each.receipt.index > has]
-        behind = partial(leader.process.engine.background.lag.behind, self._heir.id)
+        behind = partial(leader.process.engine.background.lag.behind, self._successor.id)
         leader.enter(lambda: told.extend(each.ms / 1000 for each in [behind()] if each))
         if lost and sum(told) < self._world.scheduler.now - lost[0] - UNDERSTATED_S:
             self._fail("the loss is understated", f"{told} s, the first at {lost[0]}")
@@ -199,7 +201,7 @@ class Takeover:
         return done.new_cluster_id
 
     def _cut(self, nodes: list[SimNode]) -> None:
-        for near, far in product(nodes, (self._heir, self._other)):
+        for near, far in product(nodes, (self._successor, self._other)):
             self._world.network.cut(near.id, far.id, 10 * DEADLINE_S)
             self._world.network.cut(far.id, near.id, 10 * DEADLINE_S)
 

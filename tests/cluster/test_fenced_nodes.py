@@ -1,4 +1,4 @@
-"""What programs and operators meet at a fenced node, in a cluster that wants tokens."""
+"""Fenced nodes as programs and operators meet them, in a cluster that wants tokens."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a leader sends to followers that lag, and whom a node asks for a snapshot's segments."""
+"""Followers that lag: what the leader sends them, and whom they ask for a snapshot's segments."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ def test_a_near_node_is_asked_or_waited_for(monkeypatch: pytest.MonkeyPatch) -> 
 async def test_a_follower_knows_that_it_is_behind(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It hears the leader all the time, so nothing else would keep clients' reads away from it."""
+    """The follower keeps hearing the leader, so nothing else would keep clients' reads away."""
     cluster, _, slow, _ = await with_paced_voter(make_cluster, monkeypatch)
     status = cluster.running[slow].status
     await until(lambda: any(n.behind_ms for n in status.cluster().nodes if n.id == slow), "a word")

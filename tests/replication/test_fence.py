@@ -1,4 +1,4 @@
-"""Who may fence a cluster and who may not, and what a fenced node keeps when it joins the new one.
+"""The fence: who may set it, and what a fenced node keeps when it joins the new cluster.
 
 The simulator's mode `sites` has the fence under partitions, restarts and power failures.
 """
@@ -120,7 +120,7 @@ async def test_a_restored_copy_at_a_members_address_stops_nothing(
 async def test_a_copy_that_takes_over_elsewhere_stops_nothing(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
-    """It calls the old nodes, and so does somebody who repeats its words."""
+    """The copy calls the old nodes, and so does somebody who repeats its words."""
     cluster, old = await with_copy(make_cluster, b"a")
     await cluster.start_new("elsewhere")
     await cluster.stop("elsewhere")

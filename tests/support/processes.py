@@ -58,7 +58,7 @@ class ProcessCluster:
         self.initial_members = names
         """Whom the settings name; the others join."""
         self.joining: set[str] = set()
-        """Those of them that join all the same."""
+        """Initial members that join all the same."""
         self._settings = settings
         self._certificates = certificates
         here = Site("127.0.0.1", folder, ())

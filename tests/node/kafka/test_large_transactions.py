@@ -352,7 +352,7 @@ async def test_links_are_settled_during_a_long_compaction(shop: Shop, monkeypatc
 
 @pytest.mark.parametrize("way", ["trim", "deletion"])
 async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypatch, way) -> None:
-    """As on a follower, which makes the segment after the entry."""
+    """The segment is made after the entry, as on a follower."""
     await shop.fill()
     moves: set[Move] = set()
     step, abandon = Move.step, Move.abandon

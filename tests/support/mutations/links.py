@@ -1,4 +1,4 @@
-"""What makes large Kafka transactions safe: side streams, links and their settling."""
+"""Deliberate bugs in large Kafka transactions: side streams, links and their settling."""
 
 from __future__ import annotations
 
