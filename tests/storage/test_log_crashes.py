@@ -246,7 +246,7 @@ class LogThatDies(RuleBasedStateMachine):
     @rule(data=st.data(), index=st.sampled_from(["kept", "lost", "zeros"]))
     def lose_power(self, data: st.DataObject, index: str) -> None:
         self.log.close()
-        kept = data.draw(st.integers(0, len(self.disk.new)), "new files kept")
+        kept = data.draw(st.integers(0, len(self.disk.new)), label="new files kept")
         for path in self.disk.new[kept:]:
             Path(path).unlink(missing_ok=True)
         self.disk.new = []
