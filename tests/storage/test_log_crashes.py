@@ -253,7 +253,7 @@ class LogThatDies(RuleBasedStateMachine):
         for store in sorted(self.folder.glob("*.log")):
             size, durable = store.stat().st_size, self.disk.durable[str(store)]
             if size > durable:
-                os.truncate(store, data.draw(st.integers(durable, size), store.name))
+                os.truncate(store, data.draw(st.integers(durable, size), label=store.name))
         for path in self.folder.glob("*.index"):
             if index == "lost":
                 path.unlink()

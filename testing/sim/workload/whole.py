@@ -17,7 +17,6 @@ from aiokafka.errors import KafkaError
 from cute_logger.client.async_client import AsyncClient
 from cute_logger.client.errors import CuteError, LeaseLost, OutcomeUnknown, UnknownStream
 from cute_logger.client.sync_client import Client
-from cute_logger.replication.epochs import FirstEpochs
 from cute_logger.testing.sim.plan import FAULTS, USUAL_FAULTS
 from cute_logger.testing.sim.programs import call
 from cute_logger.testing.sim.scenario import Sim
@@ -51,6 +50,8 @@ LASTING_SHARE: Final = 0.5
 REFILL: Final = 25
 """Records that another cluster gets at once, so that readers' old offsets exist there too."""
 LOOK_S: Final = 0.05
+EPOCH_ZERO_S: Final = 1_735_689_600
+"""2025-01-01, from which a new stream's leader epoch counts the seconds."""
 EXPLAINED: Final = (
     *(AssertionError, KafkaError, LeaseLost, OutcomeUnknown),
     UnknownStream,  # a local read at a node that was cut off before the stream was created
@@ -117,8 +118,7 @@ def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
             if (stream := replica._engine.machine.streams.get(EVENTS)) is not None
         ]
         if epochs:
-            first = FirstEpochs().of(EVENTS, int(time.time() * 1000))
-            ledger.are_epochs_ahead = max(epochs) >= first
+            ledger.are_epochs_ahead = max(epochs) >= int(time.time() - EPOCH_ZERO_S)
         time.sleep(LOOK_S)
     ledger.is_set_up.clear()
     replaced.set()
