@@ -51,7 +51,10 @@ REFILL: Final = 25
 """Records that another cluster gets at once, so that readers' old offsets exist there too."""
 LOOK_S: Final = 0.05
 EPOCH_ZERO_S: Final = 1_735_689_600
-"""2025-01-01, from which a new stream's leader epoch counts the seconds."""
+"""2025-01-01, from which a new stream's leader epoch counts the seconds.
+
+The check does not ask `FirstEpochs`: a bug in there would excuse itself.
+"""
 EXPLAINED: Final = (
     *(AssertionError, KafkaError, LeaseLost, OutcomeUnknown),
     UnknownStream,  # a local read at a node that was cut off before the stream was created
