@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import closing
 from copy import deepcopy
 from dataclasses import dataclass
 from random import Random
@@ -79,9 +80,8 @@ def simulate(mode: str | Mode, seed: int, *, lines_max: int | None = LINES_KEPT)
         world = Cluster(seed, chosen, lines_max, scratch)
         simulation = Simulation(world)
         listening = heard(world)
-        with patched(world.monotonic, seed), listening, no_collection():
+        with closing(simulation), patched(world.monotonic, seed), listening, no_collection():
             simulation.run()
-        simulation.close()
     return simulation.result()
 
 

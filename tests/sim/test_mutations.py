@@ -9,9 +9,13 @@ from __future__ import annotations
 
 import pytest
 
+from cute_logger.replication.engine.engine import Engine
+from cute_logger.replication.sim.runner import simulate
+from cute_logger.storage.wal.segment import WalWriter
+from cute_logger.storage.wal.wal import Wal
 from support.extent import sampled
 from support.mutations import every  # noqa: F401
-from support.mutations.registry import MUTATIONS, SEEDS, play
+from support.mutations.registry import MUTATIONS, play
 
 SAMPLE = (
     "a repeat is refused for want of room",
@@ -48,16 +52,34 @@ SAMPLE = (
     "a fence is not written down",
 )
 """A bug of each module, and of each kind of violation that is reported within two seconds."""
+SEEDS = 30
+"""A bug that takes more seeds is rare: it would hold up the tests for minutes."""
 COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
 
 
 @pytest.mark.parametrize("name", sampled(COMMON, SAMPLE))
 def test_the_simulator_notices_that(name: str) -> None:
     mutation = MUTATIONS[name]
-    assert play(mutation), f"{SEEDS} seeds of {mutation.mode_name} passed"
+    assert play(mutation, SEEDS), f"{SEEDS} seeds of {mutation.mode_name} passed"
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
 def test_the_bug_can_be_put_in(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bugs replace functions by name: a rename fails here, also for those that are not played."""
     MUTATIONS[name].break_it(monkeypatch)
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(Wal, "open"), (Engine, "_turn"), (WalWriter, "write")]
+)
+def test_an_interruption_is_no_violation(
+    owner: type, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else a bug that is never found counts as noticed once the test's time is up."""
+
+    def interrupt(*_: object, **__: object) -> None:
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr(owner, name, interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        simulate("calm", 0)

@@ -1,6 +1,7 @@
 """The invariants of a cluster, checked after every step of a simulation.
 
 - In a term there is at most one leader, and it has every entry that was committed in earlier terms.
+- A node's term never goes back behind one in which it has voted or acknowledged entries.
 - At one Raft index every node applies the same entry with the same results, also after a restart.
 - When an append is acknowledged, its entry would survive a power loss of all nodes on a majority.
 - A linearizable read shows all that was acknowledged before it began, a read with a token the
@@ -37,6 +38,7 @@ from ...state.commands import AppendBatch, Transact, TrimStream, decode_commands
 from ...state.machine import StateMachine
 from ...state.recent import Recent
 from ...types import Receipt, TransactionReceipt
+from ..modes import DAMAGE
 from ..world.machine import DATA
 from ..world.node import SimNode
 from ..world.world import World
@@ -93,6 +95,8 @@ class Checks:
         self.keyed = KeyedRecords(self.violate)
         self.order = OrderModel()
         self._seen: dict[str, Seen] = {}
+        self.promised_terms: dict[str, int] = {}
+        """The newest term in which a node has voted or acknowledged entries, by its disk id."""
         self._configs: dict[int, Config] = {}
 
     def violate(self, kind: str, text: str) -> None:
@@ -119,7 +123,9 @@ class Checks:
 
     def started(self, node_id: str) -> None:
         """Note a new process: it may know less than its predecessor, but nothing contrary."""
-        self._seen[node_id] = Seen(self.acked_index)
+        is_sound = DAMAGE.isdisjoint(self._world.mode.faults)
+        term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
+        self._seen[node_id] = Seen(self.acked_index, term)
 
     def look(self, node_id: str, core: RaftCore) -> None:
         """Check a node's term, role and applied index, after each of its steps."""

@@ -17,6 +17,8 @@ from ...errors import DiskFull, Refused
 from ...levels import NEWEST_LEVEL
 from ...measures import Measures
 from ...peers.links import Inbox
+from ...raft.elections import Fatal
+from ...raft.gate import PROMISES
 from ...raft.members import Members
 from ...raft.messages import Message
 from ...state.commands import AppendBatch, Command, HoldBatch, Transact
@@ -87,7 +89,7 @@ class SimNode(Machine):
         except OSError as error:
             self._died_at_start(error)
             return
-        except BaseException as error:
+        except (Exception, Fatal) as error:
             self._world.checks.violate("cannot start", f"{self.id}: {error!r}")
             return
         finally:
@@ -286,6 +288,7 @@ class SimNode(Machine):
         self.start_after(self._world.rng.uniform(0.05, 2.0))
 
     def job_failed(self, error: BaseException) -> None:
+        _raise_if_interrupted(error)
         if isinstance(error, DamagedBatch):
             return  # a reader has it repaired
         if isinstance(error, Damaged) and DAMAGE & self._world.mode.faults.keys():
@@ -295,6 +298,7 @@ class SimNode(Machine):
 
     def _failed(self, error: BaseException) -> None:
         """End the process after a fatal error of the engine, and schedule a restart."""
+        _raise_if_interrupted(error)
         is_explained = isinstance(error, (OSError, Poisoned)) and bool(self.disk.failures)
         if not is_explained:
             self._world.checks.violate("a node died", f"{self.id}: {error!r}")
@@ -305,6 +309,8 @@ class SimNode(Machine):
     def _emit(self, life: int, peer: str, message: Message) -> None:
         if self.process is None or life != self.life:
             self._world.checks.violate("speaks after its end", f"{self.id}: {message!r}")
+        if isinstance(message, PROMISES):
+            self._world.checks.promised_terms[self.disk_id] = message.term
         self._world.network.emit(self, peer, message)
 
     def submit(self, command: Command, settle: Callable[[Any], None]) -> None:
@@ -340,3 +346,9 @@ class SimNode(Machine):
 
 def ignore(accepted: bool) -> None:
     """Discard whether a hand-over was accepted, so that a step returns None."""
+
+
+def _raise_if_interrupted(error: BaseException) -> None:
+    """Raise Ctrl-C or a test's time limit, which a node caught: neither is a fault of the node."""
+    if not isinstance(error, (Exception, Fatal, Stopped)):
+        raise error

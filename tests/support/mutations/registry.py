@@ -50,11 +50,11 @@ def mutation(
     return register
 
 
-def play(mutation: Mutation) -> Noticed | None:
-    """Break it, and play seeds until one notices, or SEEDS have passed."""
+def play(mutation: Mutation, seeds: int = SEEDS) -> Noticed | None:
+    """Break it, and play seeds until one notices, or `seeds` have passed."""
     with pytest.MonkeyPatch.context() as patch:
         mutation.break_it(patch)
-        for number in range(SEEDS):
+        for number in range(seeds):
             for violation in simulate(mutation.mode, FIRST_SEED + number).violations[:1]:
                 return Noticed(number + 1, violation.kind)
     return None
