@@ -35,7 +35,7 @@ from ...replication.state.producers import TransactionState
 from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context
 from ..requests.problems import Problem
-from .protocol.errors import REQUEST_TIMED_OUT, Refusal
+from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
 BEGIN_S = 0.02
@@ -176,6 +176,10 @@ class ReplicatedTransactions:
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
         await self._held.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
         self._forget_unlogged(holder, parts)
+        # It was on its way behind a batch that was refused for good. librdkafka would keep it for
+        # another try, and not return from the commit until its time is up, a minute by default.
+        if refusal.number == OUT_OF_ORDER_SEQUENCE and (failure := self._held.failure(holder)):
+            raise Refusal(*failure)
 
     def give_up(self, holder: Holder, connection: object) -> None:
         self._note(holder, connection)

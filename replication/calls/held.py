@@ -45,6 +45,11 @@ class HeldTransactions:
         """Return whether the producer has to abort, because its transaction's parts are gone."""
         return self._machine.held.is_lost(producer)
 
+    def failure(self, producer: tuple[int, int]) -> tuple[int, str] | None:
+        """Return Kafka's error code and text with which the open transaction has failed, if any."""
+        held = self._machine.held.by_producer.get(producer[0])
+        return held.failure if held is not None else None
+
     def knows(self, producer: tuple[int, int]) -> bool:
         """Return whether the producer is neither forgotten nor fenced."""
         return not isinstance(self._machine.producers.transaction(producer), Refused)

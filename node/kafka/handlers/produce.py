@@ -125,6 +125,8 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
         call.broker.context.live_replica().producers.check_name(batch.producer_id, name)
         transactions = call.broker.transactions_of(holder)
         await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
+    except Refusal as failure:
+        return failure
     except (Problem, ReplicationError) as unnoted:
         return unnoted  # the client sends the batch again, and is refused where that is noted
     return error

@@ -291,13 +291,16 @@ async def test_aiokafka_commits_all_or_nothing(node: Any, at: str) -> None:
 
 
 async def test_confluent_kafka_aborts_and_goes_on(node: Any, at: str) -> None:
+    """A batch told that it is out of order would keep the commit waiting until it times out."""
+    errors: list[Any] = []
+
     def run() -> None:
         producer = Producer({"bootstrap.servers": at, "transactional.id": "till"})
         producer.init_transactions()
         for value, count in ((b"x" * 800_000, 8), (b"later", 1)):
             producer.begin_transaction()
             for _ in range(count):
-                producer.produce("orders", value)
+                producer.produce("orders", value, on_delivery=lambda error, _: errors.append(error))
             try:
                 producer.commit_transaction()
             except KafkaException:
@@ -305,6 +308,7 @@ async def test_confluent_kafka_aborts_and_goes_on(node: Any, at: str) -> None:
 
     await asyncio.to_thread(run)
     assert await values(node) == ["later"]
+    assert "_MSG_TIMED_OUT" not in {error.name() for error in errors if error}
 
 
 async def test_kafka_python_aborts_and_goes_on(node: Any, at: str) -> None:
