@@ -43,7 +43,7 @@ from ..errors import CorruptBatch, IncompleteBatch
 from ..filesystem import Buffer
 from .codec import CODEC_KAFKA, CODEC_NONE, unpack
 from .kafka import pick_rows
-from .packed_rows import PackedRows
+from .packed_rows import PackedRows, one_row
 from .places import CODEC_PLACED, PlacedRun, decode_places, without_places
 from .record import Row, StoredRecord, decode_rows, decode_sparse_rows
 
@@ -68,6 +68,8 @@ _CRC = struct.Struct("<I")
 _REST = struct.Struct("<HBBIIIQqqQQQIQ16s")
 _HEADER = struct.Struct("<IHBBIIIQqqI4xQQIQ16s")
 _NUMBER = struct.Struct("<48xI")
+EXTENT: Final = struct.Struct("<8xI4xIQ")
+"""A header's size, span and base offset, for passing over a batch without checking it."""
 assert _HEADER.size == BATCH_HEADER_SIZE == _CRC.size + _REST.size
 
 
@@ -169,6 +171,10 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         One undecodable record turns all of a Kafka batch into placeholders, so all are decoded,
         unless the caller knows that the batch `is_decodable`.
         """
+        if len(offsets) == 1 and self.count == self.span and self.codec != CODEC_KAFKA:
+            (offset,) = offsets
+            if 0 <= (number := offset - self.base_offset) < self.count:
+                return [self._stored(number, one_row(self.unpacked(), number, self.count))]
         if _MANY * len(offsets) > self.count:
             wanted, (places, rows) = set(offsets), self.rows()
             return [

@@ -6,6 +6,7 @@ when it is decoded.
 
 from __future__ import annotations
 
+import struct
 from bisect import bisect_left
 
 import msgspec
@@ -14,9 +15,35 @@ from ..errors import CorruptBatch
 from ..filesystem import Buffer
 from .record import Row, SparseRow
 
+
+class _Second(msgspec.Struct, array_like=True, gc=False):
+    """An array of which only the second item is decoded."""
+
+    before: msgspec.Raw
+    row: Row
+
+
 _finder = msgspec.msgpack.Decoder(list[msgspec.Raw])
 _row_decoder = msgspec.msgpack.Decoder(Row)
 _sparse_row_decoder = msgspec.msgpack.Decoder(SparseRow)
+_second_decoder = msgspec.msgpack.Decoder(_Second)
+_ARRAY_16, _ARRAY_32 = 0xDC, 0xDD
+_HEAD_BYTES = {_ARRAY_16: 3, _ARRAY_32: 5}
+"""The size of a msgpack array's head by its first byte; 1 for all others."""
+_TWO_HEADS = struct.Struct(">BIBI")
+
+
+def one_row(body: Buffer, number: int, count: int) -> Row:
+    """Return one of the `count` rows of a dense body. Raises CorruptBatch.
+
+    The rows before it get an array of their own, so that the decoder passes over all others without
+    making an object: twice as fast as `PackedRows`.
+    """
+    heads = _TWO_HEADS.pack(_ARRAY_32, 1 + count - number, _ARRAY_32, number)
+    try:
+        return _second_decoder.decode(b"".join((heads, body[_HEAD_BYTES.get(body[0], 1) :]))).row
+    except (msgspec.MsgspecError, UnicodeDecodeError, IndexError) as error:
+        raise CorruptBatch(None, 0, f"records: {error}") from error
 
 
 class PackedRows:

@@ -13,7 +13,7 @@ import logging
 from collections.abc import Callable
 from typing import TypeVar
 
-from ..batches.batch import BATCH_BYTES_MAX
+from ..batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, EXTENT, Batch, parse_batch
 from ..errors import CorruptBatch, DamagedBatch
 from .offset_index import START, IndexEntry, OffsetIndex
 from .store import Store
@@ -43,6 +43,24 @@ class BatchFinder:
     def from_position(self, position: int, step: Callable[[IndexEntry], T]) -> T:
         """Run `step` from the nearest hint for `position`, like `from_offset`."""
         return self._guided(lambda: self._index.find_position(position), step)
+
+    def hop_to(self, offset: int) -> Batch | None:
+        """Return the batch that holds `offset`, and check no other; None if anything is amiss."""
+        hint = self._index.find(offset - self._base_offset)
+        chunk = self._store.read_at(hint.position, self.stride(hint))
+        position, due_offset = 0, self._base_offset + hint.relative_offset
+        while position + BATCH_HEADER_SIZE <= len(chunk):
+            size, span, base_offset = EXTENT.unpack_from(chunk, position)
+            if base_offset != due_offset or not span:
+                return None
+            due_offset += span
+            if offset < due_offset:
+                try:
+                    return parse_batch(chunk[position : position + size])
+                except CorruptBatch:
+                    return None
+            position += size
+        return None
 
     def locate(self, offset: int) -> tuple[int, bytes | None]:
         """Return the position of the batch at `offset`, damaged or not, and the previous digest.

@@ -149,6 +149,8 @@ class Segment:
         The first is returned whatever its size if `at_least_one`. Raises DamagedBatch.
         """
         assert self.base_offset <= offset < self.next_offset
+        if at_least_one and bytes_max <= 1 and (only := self._finder.hop_to(offset)) is not None:
+            return [only]
 
         def read(hint: IndexEntry) -> list[Batch]:
             return self._read(hint, offset, bytes_max, at_least_one=at_least_one)
