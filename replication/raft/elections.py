@@ -35,7 +35,7 @@ from .messages import PreVoteReply, PreVoteRequest, TimeoutNow, Vote, VoteReques
 from .upstream import CANDIDATE, FOLLOWER, LEADER, Peer, Stock
 
 RANKS = 4
-"""Slots between the shortest and the longest election timeout; nodes take them in order of id."""
+"""Slots between the shortest and the longest election timeout, one for each rank."""
 RANK_JITTER = 0.8
 """Share of its slot within which a node's timer ends at random."""
 HEAD_START_S = 0.01
@@ -238,11 +238,15 @@ class Elections(SyncObj):  # type: ignore[misc]
         return float(shortest + (longest - shortest) * min(1.0, share))
 
     def _rank(self) -> int:
-        """Return the number of voters whose slot comes first; the lost leader has none."""
-        leader = self.leader_id()
-        return sum(
-            voter < self.node_id for voter in self.members.newest.voters() if voter != leader
-        )
+        """Return the number of voters whose slot comes first; the lost leader has none.
+
+        The order goes round from the leader's id, so a node that died a moment ago is the last to
+        lead again: it may die again, and Kafka's clients keep away from it for up to ten seconds.
+        """
+        leader = self.leader_id() or ""
+        others = (voter for voter in self.members.newest.voters() if voter != leader)
+        own = self.node_id <= leader, self.node_id
+        return sum((voter <= leader, voter) < own for voter in others)
 
     def _quorum(self, count: int) -> bool:
         return count > (len(self._others) + 1) / 2

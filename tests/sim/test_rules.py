@@ -217,6 +217,18 @@ def a_gathered_majority_does_not_wait_for_the_timer(lone: Lone) -> bool:
     return bool(lone.take(PreVoteRequest))
 
 
+def who_led_longest_ago_stands_first(lone: Lone) -> bool:
+    """The order of ids goes round: after n4 comes n0, after n1 it comes last."""
+    stood = []
+    for term, leader in ((5, PEERS[-1]), (6, PEERS[0])):
+        lone.follow(term, leader=leader)
+        lone.core.disconnected(leader)
+        lone.now += SOON_S / 3
+        lone.core.doTick(0.0)
+        stood.append(bool(lone.take(PreVoteRequest)))
+    return stood == [True, False]
+
+
 def a_minority_waits_for_the_timer(lone: Lone) -> bool:
     lone.restart(links=PEERS[:1])
     lone.now += SOON_S
@@ -615,6 +627,10 @@ def _votes_counted_twice(patch: pytest.MonkeyPatch) -> None:
     patch.setitem(RaftCore._HANDLERS, Vote, on_vote)
 
 
+def _the_lowest_id_stands_first(patch: pytest.MonkeyPatch) -> None:
+    patch.setattr(RaftCore, "_rank", lambda self: 0)
+
+
 def _vote_forgotten(patch: pytest.MonkeyPatch) -> None:
     def set_current_term(self: RaftJournal, term: int, vote: str | None) -> None:
         self.wal.set_hard_state(term, None)
@@ -798,6 +814,7 @@ RULES: list[tuple[Rule, Break]] = [
     (a_vote_waits_for_its_fsync, _only(AppendReply, VoteRequest)),
     (a_vote_request_waits_for_its_fsync, _only(AppendReply, Vote)),
     (a_gathered_majority_does_not_wait_for_the_timer, _timer_not_shortened),
+    (who_led_longest_ago_stands_first, _the_lowest_id_stands_first),
     (a_minority_waits_for_the_timer, _anybody_is_enough),
     (who_has_a_leader_does_not_hurry, _anybody_is_enough),
     (a_cluster_is_not_founded_early_without_a_member, _anybody_is_enough),
