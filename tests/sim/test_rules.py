@@ -566,6 +566,25 @@ def a_learner_becomes_a_voter_once_it_has_caught_up(lone: Lone) -> bool:
     return "n5" not in early
 
 
+def a_learner_does_not_count(lone: Lone) -> bool:
+    term = lone.lead()
+
+    def acknowledge(*peers: str) -> None:
+        lone.flush()
+        for peer in peers:
+            lone.tell(peer, AppendReply(term, 1, lone.journal.last_index + 1, success=True))
+
+    acknowledge("n1", "n2")
+    lone.core.introduced("n5", "its disk")
+    lone.core.change_members(added(lone.core.members.newest, "n5", ("n5", 0), as_voter=False))
+    newest = lone.journal.last_index
+    acknowledge("n1", "n5")
+    early = lone.core.commit_index()
+    acknowledge("n2")
+    assert lone.core.commit_index() >= newest
+    return early < newest
+
+
 def another_disk_under_a_voters_id_does_not_count(lone: Lone) -> bool:
     term = lone.lead()
     lone.flush()
@@ -789,6 +808,17 @@ def _nobody_listens(patch: pytest.MonkeyPatch) -> None:
     patch.delitem(RaftCore._HANDLERS, Alive)
 
 
+def _learners_count_as_voters(patch: pytest.MonkeyPatch) -> None:
+    original = RaftCore._count
+
+    def count(self: RaftCore, node: Any, progress: Any) -> None:
+        original(self, node, progress)
+        for voter in self._others if node in self._learners else ():
+            self._match[voter] = max(self._match[voter], progress.acked)
+
+    patch.setattr(RaftCore, "_count", count)
+
+
 def _any_disk_is_seated(patch: pytest.MonkeyPatch) -> None:
     def seat(self: RaftCore) -> None:
         self._counted = set(self._others)
@@ -848,6 +878,7 @@ RULES: list[tuple[Rule, Break]] = [
     (a_cold_read_from_before_a_truncation_is_not_used, _truncation_unnoticed),
     (a_follower_that_waits_for_its_disk_says_that_it_is_alive, _nobody_says_so),
     (a_leader_whose_followers_wait_for_their_disks_goes_on, _nobody_listens),
+    (a_learner_does_not_count, _learners_count_as_voters),
     (another_disk_under_a_voters_id_does_not_count, _any_disk_is_seated),
     (a_leader_is_heard_that_only_an_uncommitted_list_leaves_out, _only_the_newest_list),
     (a_learner_becomes_a_voter_once_it_has_caught_up, _learners_are_always_ready),

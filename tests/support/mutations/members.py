@@ -13,7 +13,6 @@ from cute_logger.replication.raft import core as raft
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.members import Members
-from cute_logger.replication.raft.progress import Progress
 from cute_logger.replication.state.sections import Snapshot
 from support.mutations.registry import mutation
 
@@ -50,22 +49,6 @@ def _(patch: pytest.MonkeyPatch) -> None:
         self.meta = msgspec.structs.replace(self.meta, members=None, members_index=0)
 
     patch.setattr(Snapshot, "__init__", init)
-
-
-@mutation(
-    "a learner's acknowledgement counts as a voter's", "RaftCore._count", "members", is_rare=True
-)
-def _(patch: pytest.MonkeyPatch) -> None:
-    original = RaftCore._count
-
-    def count(self: RaftCore, node: Any, progress: Progress) -> None:
-        original(self, node, progress)
-        if node in self._learners:
-            acked = min(progress.acked, self.journal.wal.durable_index)
-            for voter in self._others:
-                self._match[voter] = max(self._match[voter], acked)
-
-    patch.setattr(RaftCore, "_count", count)
 
 
 @mutation("an empty disk votes under its old id", "Members.may_vote", "members", is_rare=True)
