@@ -133,7 +133,11 @@ async def test_compaction_retention_and_deletion_go_on_during_a_backup(
     async def counted(self: BackupCalls) -> bytes:
         nonlocal begun
         begun += 1
-        return await checkpoint(self)
+        state, end = await checkpoint(self), (await client.stream("events")).high_watermark
+        is_first_attempt = begun == backups + 1 and not is_over.is_set()
+        while is_first_attempt and (await client.stream("events")).log_start_offset < end:
+            await asyncio.sleep(0.1)  # until retention has removed all that the state names
+        return state
 
     async def work(client: AsyncClient) -> None:
         for number in itertools.takewhile(lambda _: not is_over.is_set(), itertools.count()):
@@ -146,7 +150,6 @@ async def test_compaction_retention_and_deletion_go_on_during_a_backup(
             await client.delete_stream(name)
 
     monkeypatch.setattr(BackupCalls, "checkpoint", counted)
-    monkeypatch.setattr(taking, "BYTES_PER_S", 512 << 10)
     async with AsyncClient(cleaning.urls) as client:
         for stream, config in configs.items():
             await client.create_stream(stream, config)
