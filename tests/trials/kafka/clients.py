@@ -5,6 +5,7 @@ standard input to one topic, as an idempotent producer, and says `sent N` once N
 Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
 says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
 topic. Clients in Python and Java say `joined 0` when their first consumer gets its partitions.
+Beside their copier an ordinary consumer says `read N` of the first topic.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ PAUSE_S: Final = 0.01
 """Between two numbers."""
 PATIENCE_S: Final = 20.0
 """With a client that sees nothing more."""
+SELDOM_S: Final = 10.0
+"""Between two kills, from which on librdkafka's pause before it connects again does not grow."""
 
 
 class Told:
@@ -65,23 +68,24 @@ class Told:
 class Work:
     """A client at work, until `finish`."""
 
-    def __init__(self, name: str, cluster: CuteCluster) -> None:
+    def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
         program, script, *others = CLIENTS[name]
         self.topics = [f"{name}-{topic}" for topic in ("numbers", *others)]
         for topic in self.topics:
             cluster.client().create_stream(topic)
         nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
-        self.sent, self.seen, self.joined = Told(), Told(), Told()
+        self.sent, self.read, self.seen, self.joined = Told(), Told(), Told(), Told()
         self.troubles: list[str] = []
         """What else it said."""
         self.count = 0
+        often = "yes" if every_s < SELDOM_S else ""
         self._process = subprocess.Popen(
             [program, str(FOLDER / script), nodes, *self.topics],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
-            env=os.environ | {"NODE_PATH": str(NODE_MODULES)},
+            env=os.environ | {"NODE_PATH": str(NODE_MODULES), "NODES_DIE_OFTEN": often},
             start_new_session=True,
         )
         self._is_over = threading.Event()
@@ -102,7 +106,7 @@ class Work:
         with self._process.stdout as lines:
             for line in lines:
                 word, _, rest = line.partition(" ")
-                if word in ("sent", "seen", "joined"):
+                if word in ("sent", "read", "seen", "joined"):
                     getattr(self, word).hear(int(rest))
                 else:
                     self.troubles.append(line.strip())
@@ -129,6 +133,8 @@ class Work:
             records = log.read_iter(topic, consistency="linearizable")
             values = [int(record.value or b"") for record in records]
             wrong += values != [*range(self.count)]
+        gap_s = round(self.read.longest_gap_s, 2)
+        read = {"longest without one read, s": gap_s} if self.read.numbers else {}
         return {
             "numbers": self.count,
             "topics with one lost, doubled or moved": wrong,
@@ -138,7 +144,7 @@ class Work:
             "errors handled": sum(line.startswith("again") for line in self.troubles),
             "longest without an acknowledgement, s": round(self.sent.longest_gap_s, 2),
             "longest without one seen, s": round(self.seen.longest_gap_s, 2),
-        }
+        } | read
 
 
 def available() -> list[str]:
@@ -158,7 +164,7 @@ def survive(
     """Let clients work at the same time while the leader is killed so often; each is back before
     the next dies.
     """
-    works = {name: Work(name, cluster) for name in names}
+    works = {name: Work(name, cluster, every_s) for name in names}
     try:
         until_seen(works.values())
         for _ in range(kills):

@@ -98,8 +98,15 @@ async def consume() -> None:
                 print("again", repr(error), flush=True)
 
 
+async def read() -> None:
+    options = {"auto_offset_reset": "earliest", "group_id": f"{NUMBERS}-reader"}
+    async with AIOKafkaConsumer(NUMBERS, **AT, **options) as consumer:
+        async for record in consumer:
+            print("read", record.value.decode(), flush=True)
+
+
 async def main() -> None:
-    others = [asyncio.create_task(copy()), asyncio.create_task(consume())]
+    others = [asyncio.create_task(work()) for work in (copy, consume, read)]
     await produce()
     await asyncio.gather(*others)
 

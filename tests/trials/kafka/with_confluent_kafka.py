@@ -1,13 +1,15 @@
 """`python with_confluent_kafka.py NODES NUMBERS COPIES`: see `clients.py`."""
 
+import os
 import sys
 from threading import Thread
 
 from confluent_kafka import Consumer, KafkaException, Message, Producer
 
 _, NODES, NUMBERS, COPIES = sys.argv
-AT = {"bootstrap.servers": NODES, "reconnect.backoff.max.ms": "500"}
-"""Else it may wait 10 s before it connects to a node again that was down for a moment."""
+AT = {"bootstrap.servers": NODES}
+if os.environ["NODES_DIE_OFTEN"]:  # else it would wait up to 10 s for one that is long back
+    AT["reconnect.backoff.max.ms"] = "500"
 GROUP = AT | {"auto.offset.reset": "earliest", "enable.auto.commit": "false"}
 
 
@@ -85,6 +87,14 @@ def consume() -> None:
             tell(f"again {error!r}")
 
 
-for work in (copy, consume):
+def read() -> None:
+    consumer = Consumer(AT | {"auto.offset.reset": "earliest", "group.id": f"{NUMBERS}-reader"})
+    consumer.subscribe([NUMBERS])
+    while True:
+        if (record := consumer.poll()).error() is None:
+            tell(f"read {record.value().decode()}")
+
+
+for work in (copy, consume, read):
     Thread(target=work).start()
 produce()

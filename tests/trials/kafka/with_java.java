@@ -27,6 +27,7 @@ class WithJava {
         // No error is caught: a failover must not end a program that handles none.
         new Thread(WithJava::copy).start();
         new Thread(WithJava::consume).start();
+        new Thread(WithJava::read).start();
         produce();
     }
 
@@ -70,6 +71,12 @@ class WithJava {
             producer.sendOffsetsToTransaction(records.nextOffsets(), consumer.groupMetadata());
             producer.commitTransaction();
         }
+    }
+
+    static void read() {
+        var consumer = consumer(numbers + "-reader");
+        consumer.subscribe(List.of(numbers));
+        while (true) consumer.poll(POLL).forEach(each -> System.out.println("read " + each.value()));
     }
 
     static void consume() {
