@@ -49,6 +49,8 @@ class Persistence:
         self._writing = False
         self.write_at = float("inf")
         """Time at which the applied batches are due to be written."""
+        self.is_fetching = False
+        """True while this node fetches a snapshot, which may name a side that has gone here."""
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
@@ -159,7 +161,9 @@ class Persistence:
         self._checkpoint_began = clock.now()
         self.write_now()
         snapshot = Snapshot(self._machine)
-        deleted, self._machine.deleted = self._machine.deleted, []
+        deleted: list[int] = []
+        if not self.is_fetching:  # a fetch asks for nothing that it has found here
+            deleted, self._machine.deleted = self._machine.deleted, []
         job = partial(self._save, snapshot, deleted)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 

@@ -146,7 +146,7 @@ class Background:
             self._keep_time(now)
             self._leave_if_drained(now)
         snapshots.poll()
-        is_fetching = snapshots.fetching_index is not None
+        is_fetching = self.persistence.is_fetching = snapshots.fetching_index is not None
         if is_fetching and self.lag.fetched_bytes is None:
             self.reports.hurry()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None

@@ -5,12 +5,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from dataclasses import replace
+from typing import Any
 
 import pytest
 
+from cute_logger.replication.compaction.merging import Outcome, RunWork
 from cute_logger.replication.config import Limits
 from cute_logger.replication.snapshots import catchup
-from support.replicas import FAST, Cluster, MakeCluster, until
+from cute_logger.replication.state.kafka import held
+from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
 
 SHORT_LOG = Limits(
     wal_segment_bytes=32 << 10,
@@ -147,4 +151,52 @@ async def test_fetching_goes_on_with_a_new_leader(
     )
     other = next(name for name in cluster.running if name not in (away, leader.id))
     await leader.members.transfer_leadership(other, timeout_s=60)
+    await all_equal(cluster)
+
+
+async def test_a_side_that_was_settled_here_stays_for_a_snapshot_that_names_it(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The others have yet to settle it, and no piece is fetched of a side that is found here."""
+    step, source_of = RunWork.step, catchup.Catchup._source_of
+    settling: list[Any] = []
+    kept_back: list[catchup.Ask] = []
+
+    def step_if_allowed(work: RunWork) -> tuple[int, Outcome]:
+        return step(work) if work._files in settling else (0, Outcome.WAITS)
+
+    def keep_segments_back(self: catchup.Catchup, ask: catchup.Ask) -> str | None:
+        if ask.stream_id is None:
+            return source_of(self, ask)
+        kept_back.append(ask)
+        return None
+
+    monkeypatch.setattr(held, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(RunWork, "step", step_if_allowed)
+    monkeypatch.setattr(catchup.Catchup, "_source_of", keep_segments_back)
+    cluster = await make_cluster(limits=replace(SHORT_LOG, checkpoint_after_trim_s=600))
+    leader = await cluster.leader()
+    away = next(name for name in cluster.running if name != leader.id)
+    large = await kafka_append_of(leader, bytes(VALUE_BYTES))
+    till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
+    await leader.held.hold(till, 0, large, timeout_s=60)
+    await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
+    await until(lambda: leader._engine.machine.compactions, "the link's run")
+    known = await stop(cluster, away)
+    await fill(cluster, 0, 100)
+    await log_is_given_up(cluster, known)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(catchup.Catchup, "offered", lambda *_: None)
+        await cluster.start(away)
+        engine = cluster.running[away]._engine
+        settling.append(engine.recovered.stream_files)
+        await until(lambda: engine.machine.deleted, "the side to be settled")
+    await until(lambda: kept_back, "the files to be compared")
+    saved = asyncio.Event()
+    engine.background.persistence.checkpoint(saved.set)
+    await saved.wait()
+    monkeypatch.setattr(catchup.Catchup, "_source_of", source_of)
+    await until(lambda: cluster.running[away]._engine is not engine, "the snapshot")
+    assert cluster.running[away]._engine.recovered.stream_files.found_damaged == []
     await all_equal(cluster)
