@@ -96,7 +96,6 @@ class Checks:
         self.order = OrderModel()
         self._seen: dict[str, Seen] = {}
         self.promised_terms: dict[str, int] = {}
-        """The newest term in which a node has voted or acknowledged entries, by its disk id."""
         self._configs: dict[int, Config] = {}
 
     def violate(self, kind: str, text: str) -> None:

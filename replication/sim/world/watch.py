@@ -12,6 +12,9 @@ from ...state.machine import StateMachine
 class Watcher(Protocol):
     """An observer of everything that nodes do; `checks/checks.py` implements it."""
 
+    promised_terms: dict[str, int]
+    """The newest term in which a node has voted or acknowledged entries, by its disk id."""
+
     def violate(self, kind: str, text: str) -> None:
         """Report a broken guarantee."""
 
