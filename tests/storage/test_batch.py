@@ -183,6 +183,17 @@ def test_records_at_offsets_are_those_that_are_there(batch: Batch) -> None:
         assert batch.records_at([record.offset]) == [record]
 
 
+@pytest.mark.parametrize("count", [1, 15, 16, 65_535, 65_536])
+def test_one_record_is_found_behind_each_kind_of_array_head(count: int) -> None:
+    body = encode_records([Record(b"%d" % number) for number in range(count)])
+    batch = build_batch(body, count=count, base_offset=7, timestamp=0, max_timestamp=0)
+    for number in (0, count // 2, count - 1):
+        assert batch.records_at([7 + number]) == [
+            StoredRecord(7 + number, 0, None, b"%d" % number, {})
+        ]
+    assert batch.records_at([6]) == batch.records_at([7 + count]) == []
+
+
 @pytest.mark.parametrize(
     ("body", "count", "span"),
     [

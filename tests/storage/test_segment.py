@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -76,6 +78,23 @@ def test_every_offset_is_found(folder: Path, batches: list[Batch]) -> None:
     assert_reads_all(segment, batches)
     assert segment.size == store_of(folder).stat().st_size == sum(b.size for b in batches)
     segment.close()
+
+
+def test_one_batch_is_right_or_damaged_whichever_byte_is_wrong(tmp_path: Path) -> None:
+    """The headers of the batches before it are believed unchecked."""
+    batches = [batch(BASE + 2 * number, count=2) for number in range(3)]
+    segment = Segment.create(OS_FILES, str(tmp_path), BASE, INTERVAL)
+    segment.append(batches)
+    sound, found = store_of(tmp_path).read_bytes(), set()
+    for position, mask in itertools.product(range(len(sound)), (1, 2, 116, 255)):
+        wrong = bytearray(sound)
+        wrong[position] ^= mask
+        store_of(tmp_path).write_bytes(wrong)
+        with suppress(Damaged):
+            assert segment.read(BASE + 5, 1, at_least_one=True) == batches[2:]
+            found.add(position)
+    segment.close()
+    assert max(found) == len(sound) - batches[2].size - 1
 
 
 def test_an_active_segment_reads_what_was_just_appended(tmp_path: Path) -> None:
