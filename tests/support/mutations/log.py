@@ -94,7 +94,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(WalWriter, "write", write)
 
 
-@mutation("the term is not written down", "RaftJournal.setCurrentTerm", "crashes")
+@mutation("the term is not written down", "RaftJournal.setCurrentTerm", "five")
 def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(RaftJournal, "setCurrentTerm", lambda self, term, vote: None)
 
