@@ -97,6 +97,11 @@ class Network:
         ends = ("near-end", "far-end", str(round_trip_s / 2))
         self._line = subprocess.Popen([*self.prefix(), *program, *ends])
 
+    def let_line_yield(self) -> None:
+        """Give the long line's program the processor only when no other process wants it."""
+        assert self._line is not None
+        os.sched_setscheduler(self._line.pid, os.SCHED_IDLE, os.sched_param(0))
+
     def bytes_from_afar(self) -> int:
         """Return the bytes that have come over the long line so far."""
         asked = ("ip", "-n", self._hub, "-json", "-stats", "link", "show", "near-end")

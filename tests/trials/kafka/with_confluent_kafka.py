@@ -8,8 +8,8 @@ from confluent_kafka import Consumer, KafkaException, Message, Producer
 
 _, NODES, NUMBERS, COPIES = sys.argv
 AT = {"bootstrap.servers": NODES}
-if os.environ["NODES_DIE_OFTEN"]:  # else it would wait up to 10 s for one that is long back
-    AT["reconnect.backoff.max.ms"] = "500"
+if os.environ["NODES_DIE_OFTEN"]:  # docs/reference/kafka.md says what these are for
+    AT |= {"reconnect.backoff.max.ms": "500", "metadata.recovery.strategy": "none"}
 GROUP = AT | {"auto.offset.reset": "earliest", "enable.auto.commit": "false"}
 
 

@@ -32,13 +32,15 @@ async def far_learner(
 
     Hosts are network namespaces, and the line between the sites delays each frame. The learner
     stands for a machine of its own: it has its data in memory, and the processor only when no other
-    process wants it. The cut lasts a third of a turn. Needs root.
+    process wants it, as the line has. The cut lasts a third of a turn. Needs root.
     """
     with tempfile.TemporaryDirectory(dir="/dev/shm") as memory:
         async with two_sites(trial.folder, round_trip_ms / 1000) as sites:
             cluster, far = sites.cluster, sites.cluster.sites[FAR]
             prefix = (*far.prefix, "chrt", "--idle", "0")
             cluster.sites[FAR] = replace(far, data=Path(memory), prefix=prefix)
+            assert sites.network is not None
+            sites.network.let_line_yield()
             async with AsyncClient([cluster.url(name) for name in FIRST]) as log:
                 for _ in range(rounds):
                     await _round(trial, sites, log, int(mb_per_s * 1e6 / RATE), seconds)
