@@ -90,10 +90,13 @@ class OldBytes:
             return False
         wal = process.core.journal.wal
         others = [each.process for each in self._world.nodes.values() if each is not self._node]
+        logs = [each.core.journal for each in others if each is not None]
         holders = [
-            each
-            for each in others
-            if each is not None and each.core.journal.wal.durable_index >= wal.last_index
+            log
+            for log in logs
+            if log.wal.durable_index >= wal.last_index
+            # A longer log may be a deposed leader's, with other entries.
+            and (wal.last_index <= log.base_index or log.term_at(wal.last_index) == wal.last_term)
         ]
         is_held = 2 * len(holders) > len(self._world.nodes)
         return is_held and (memory.term, memory.vote) == (wal.term, wal.vote)
