@@ -293,8 +293,11 @@ class Members:
         """Return whether `node` is a member by the newest config here, or by a peer's.
 
         The newest one here may be outdated, or never be committed, so every reported config counts
-        that is not older than the applied one.
+        that is not older than the applied one. Without a leader so do those in this node's log:
+        the only node that can win may be one that an uncommitted config leaves out.
         """
+        if self.is_leaderless and any(config.get(node) is not None for _, config in self._history):
+            return True
         applied = self._history[0][0] if self._history else 1
         return self.newest.get(node) is not None or any(
             index >= applied and node in ids for index, ids in self._told.values()

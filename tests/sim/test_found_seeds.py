@@ -15,6 +15,10 @@ REPLACED = (
     " fetched it for ever: test_snapshot_source.py."
 )
 FOUND = {
+    ("members", 2000): (
+        "A deposed leader had removed a voter without a commit, and turned away the only node that"
+        " could win: test_rules.py, a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out."
+    ),
     ("rot", 8000163): REPLACED,
     ("rot", 8000387): REPLACED,
     ("rot", 8000589): REPLACED,

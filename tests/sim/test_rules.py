@@ -606,6 +606,18 @@ def a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bo
     return why_refused(hello, members) is None
 
 
+def a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out(lone: Lone) -> bool:
+    """No other node may be left to speak for it, and it may need this node's vote."""
+    members = lone.core.members
+    members.add(7, members.newest.without("n1"))
+    members.is_leaderless = True
+    hello = Hello(PROTOCOL, "n1", None, None, "", ("n1", 0), 0, "n0")
+    is_heard = why_refused(hello, members) is None
+    members.settle(7)
+    assert why_refused(hello, members) is not None
+    return is_heard
+
+
 def _unchecked_reply(patch: pytest.MonkeyPatch) -> None:
     original = RaftCore._on_append_reply
 
@@ -881,6 +893,7 @@ RULES: list[tuple[Rule, Break]] = [
     (a_learner_does_not_count, _learners_count_as_voters),
     (another_disk_under_a_voters_id_does_not_count, _any_disk_is_seated),
     (a_leader_is_heard_that_only_an_uncommitted_list_leaves_out, _only_the_newest_list),
+    (a_candidate_is_heard_that_only_an_uncommitted_list_leaves_out, _only_the_newest_list),
     (a_learner_becomes_a_voter_once_it_has_caught_up, _learners_are_always_ready),
 ]
 NAMES = [rule.__name__ for rule, _ in RULES]
