@@ -125,10 +125,10 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
         call.broker.context.live_replica().producers.check_name(batch.producer_id, name)
         transactions = call.broker.transactions_of(holder)
         await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
-    except Refusal as failure:
-        return failure
-    except (Problem, ReplicationError) as unnoted:
-        return unnoted  # the client sends the batch again, and is refused where that is noted
+    except (Refusal, Problem, ReplicationError) as instead:
+        # The transaction's own failure, or why the refusal was not noted: then the client sends the
+        # batch again, and is refused where that is noted.
+        return instead
     return error
 
 

@@ -154,7 +154,7 @@ async def describe_configs(call: Call) -> Values:
             settings = {each["name"]: each for each in _settings_of(call, resource)}
             if not call.fields["wants_help"]:
                 settings = {name: each | {"help": None} for name, each in settings.items()}
-            names = settings if resource["settings"] is None else resource["settings"]
+            names = resource["settings"] or settings
             answer["settings"] = [
                 settings[name] for name in dict.fromkeys(names) if name in settings
             ]

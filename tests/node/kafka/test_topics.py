@@ -58,6 +58,18 @@ async def test_settings_are_told_as_they_are_asked_for(node: Any) -> None:
             assert {bool(each["help"]) for each in told["settings"]} == {wants_help}
 
 
+async def test_an_empty_list_of_names_asks_for_all_settings(node: Any) -> None:
+    await node.create("orders")
+    asked, answers = {"wants_synonyms": False, "wants_help": False}, []
+    async with kafka(node.config.http) as end:
+        for names in (None, []):
+            resources = [{"type": 2, "name": "orders", "settings": names}]
+            (told,) = (await end.ask("DescribeConfigs", resources=resources, **asked))["resources"]
+            answers.append([each["name"] for each in told["settings"]])
+    assert "retention.ms" in answers[0]
+    assert answers[1] == answers[0]
+
+
 async def test_a_topic_goes_by_its_id(node: Any) -> None:
     """A later one of the same name has another: a reader hears that the first one is gone."""
     asked = {"may_create": False, "wants_operations": False}
