@@ -50,7 +50,7 @@ class Persistence:
         self.write_at = float("inf")
         """Time at which the applied batches are due to be written."""
         self.is_fetching = False
-        """True while this node fetches a snapshot, which may name a side that has gone here."""
+        """True while this node fetches a snapshot, which may name files that are done with here."""
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
@@ -161,13 +161,14 @@ class Persistence:
         self._checkpoint_began = clock.now()
         self.write_now()
         snapshot = Snapshot(self._machine)
+        removes = not self.is_fetching  # a fetch asks for nothing that it has found here
         deleted: list[int] = []
-        if not self.is_fetching:  # a fetch asks for nothing that it has found here
+        if removes:
             deleted, self._machine.deleted = self._machine.deleted, []
-        job = partial(self._save, snapshot, deleted)
+        job = partial(self._save, snapshot, deleted, removes=removes)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
-    def _save(self, snapshot: Snapshot, deleted: list[int]) -> bool:
+    def _save(self, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
         """Return False if the disk has no room for a checkpoint: the last one stays in force."""
         states = self._stream_files.sync()
         try:
@@ -176,8 +177,8 @@ class Persistence:
             if error.errno != errno.ENOSPC:
                 raise
             return False
-        # Only now: the previous checkpoint still named these files.
-        self._stream_files.remove(deleted)
+        if removes:  # only now: the previous checkpoint still named these files
+            self._stream_files.remove(deleted)
         memory.give_back()  # a load leaves a tenth of the memory unused
         return True
 

@@ -12,6 +12,7 @@ import pytest
 
 from cute_logger.replication.compaction.merging import Outcome, RunWork
 from cute_logger.replication.config import Limits
+from cute_logger.replication.disk import checkpoints
 from cute_logger.replication.snapshots import catchup
 from cute_logger.replication.state.kafka import held
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
@@ -154,10 +155,13 @@ async def test_fetching_goes_on_with_a_new_leader(
     await all_equal(cluster)
 
 
-async def test_a_side_that_was_settled_here_stays_for_a_snapshot_that_names_it(
-    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("trims", [False, True], ids=["side", "trimmed segment"])
+async def test_files_that_are_done_with_here_stay_for_a_snapshot_that_names_them(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trims: bool
 ) -> None:
-    """The others have yet to settle it, and no piece is fetched of a side that is found here."""
+    """The others have yet to settle a link, so they keep its side and its stream's trimmed
+    segments. No piece is fetched of what is found here.
+    """
     step, source_of = RunWork.step, catchup.Catchup._source_of
     settling: list[Any] = []
     kept_back: list[catchup.Ask] = []
@@ -177,17 +181,21 @@ async def test_a_side_that_was_settled_here_stays_for_a_snapshot_that_names_it(
     cluster = await make_cluster(limits=replace(SHORT_LOG, checkpoint_after_trim_s=600))
     leader = await cluster.leader()
     away = next(name for name in cluster.running if name != leader.id)
+    await cluster.append(b"in a segment before the link")
     large = await kafka_append_of(leader, bytes(VALUE_BYTES))
     till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
     await leader.held.hold(till, 0, large, timeout_s=60)
     await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
     await until(lambda: leader._engine.machine.compactions, "the link's run")
+    if trims:
+        await leader.writes.trim("s", 1, timeout_s=60)
     known = await stop(cluster, away)
     await fill(cluster, 0, 100)
     await log_is_given_up(cluster, known)
 
     with monkeypatch.context() as patch:
         patch.setattr(catchup.Catchup, "offered", lambda *_: None)
+        patch.setattr(checkpoints, "WRITE_DELAY_S", 600)  # until the files are compared
         await cluster.start(away)
         engine = cluster.running[away]._engine
         settling.append(engine.recovered.stream_files)

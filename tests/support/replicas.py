@@ -147,7 +147,7 @@ class Cluster:
         await until(lambda: node.status.ready, f"{name} to be ready")
         await node.reads.barrier(timeout_s=60)
         found: list[bytes | None] = []
-        offset = 0
+        offset = node.reads.stream(stream).log_start_offset
         while batches := (await node.reads.read(stream, offset, bytes_max=1 << 20)).batches:
             found += [record.value for batch in batches for record in batch.records()]
             offset = batches[-1].next_offset

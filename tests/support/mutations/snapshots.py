@@ -41,12 +41,13 @@ STOPS_IN_THE_MIDDLE = Mode(
     is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    def save(self: Persistence, snapshot: Snapshot, deleted: list[int]) -> bool:
+    def save(self: Persistence, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
         logs = self._stream_files._logs
         states = {stream_id: state_of(log) for stream_id, log in logs.items()}
         checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
         self._stream_files.sync()
-        self._stream_files.remove(deleted)
+        if removes:
+            self._stream_files.remove(deleted)
         return True
 
     patch.setattr(Persistence, "_save", save)
@@ -55,10 +56,11 @@ def _(patch: pytest.MonkeyPatch) -> None:
 def trimmed_files_go_first(patch: pytest.MonkeyPatch) -> None:
     original = Persistence._save
 
-    def save(self: Persistence, snapshot: Snapshot, deleted: list[int]) -> bool:
+    def save(self: Persistence, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
         self._stream_files.sync()
-        self._stream_files.remove(deleted)
-        return original(self, snapshot, deleted)
+        if removes:
+            self._stream_files.remove(deleted)
+        return original(self, snapshot, deleted, removes=removes)
 
     patch.setattr(Persistence, "_save", save)
 
