@@ -99,7 +99,8 @@ class Replica:
         """Check the alarms, and again every `LOOK_S`."""
         if not self._is_stopping:
             if not self._engine.stopped:
-                self._alarms.look(self.status.cluster())
+                no_room = self._engine.background.compactor.no_room()
+                self._alarms.look(self.status.cluster(), no_room)
             asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _open(self) -> None:

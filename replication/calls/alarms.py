@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from ..cluster_status import ClusterStatus, NodeStatus
+from ..compaction.settling import NoRoom
 from ..runtime import clock
 
 logger = logging.getLogger(__name__)
@@ -42,10 +43,11 @@ class Alarms:
     def __init__(self) -> None:
         self._lasting: dict[tuple[str, str | None], Lasting] = {}
 
-    def look(self, status: ClusterStatus) -> None:
+    def look(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
         """Log the troubles that are due and those that have ended; called every `LOOK_S`."""
         now = clock.now()
-        found = {(trouble.event, trouble.node): trouble for trouble in troubles(status)}
+        present = [*troubles(status), *_room_troubles(status.node, no_room)]
+        found = {(trouble.event, trouble.node): trouble for trouble in present}
         for key in self._lasting.keys() - found.keys():
             lasting = self._lasting.pop(key)
             if lasting.is_told:
@@ -89,6 +91,19 @@ def troubles(status: ClusterStatus) -> Iterator[Trouble]:
     for limit in status.limits if status.leader == status.node else ():
         facts = {"limit": limit.name, "used": limit.used, "reason": limit.detail}
         yield Trouble(f"a limit is near: {limit.name}", "limits", facts)
+
+
+def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
+    if no_room is None:
+        return
+    facts: dict[str, object] = {
+        "stream": no_room.stream,
+        "needed_bytes": no_room.needed_bytes,
+        "free_bytes": no_room.free_bytes,
+    }
+    yield Trouble("a large transaction waits for room", "disk-short", facts, node)
+    if no_room.holds_up_apply:
+        yield Trouble("applies nothing until there is room", "disk-short", facts, node)
 
 
 def _own_troubles(

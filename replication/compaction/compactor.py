@@ -8,7 +8,7 @@ The leader has its segment already and only puts it in its place. All steps are 
 streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
 
 Links are settled in the same way (`settling.py`). A pass may take hours, so the leader takes turns
-between its steps and those of a link.
+between its steps and those of a link. A link that waits for room holds up only its stream's runs.
 
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
@@ -36,11 +36,12 @@ from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..state.commands import CompactStream
 from ..state.compacted_run import CompactedRun
+from ..state.file_work import PendingRun
 from ..state.segment_table import SegmentRow
 from .fetched_segment import FetchedSegment
 from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_damage
 from .schedule import due_ends, due_pass
-from .settling import due_link
+from .settling import ROOM_FACTOR, NoRoom, due_link
 
 logger = logging.getLogger(__name__)
 
@@ -100,6 +101,21 @@ class Compactor:
         """True while this node, as the leader, makes a compaction pass."""
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
+    def no_room(self) -> NoRoom | None:
+        """Return a link that this node would settle now if its disk had room; None without one."""
+        machine = self._machine
+        links = [(of, run.size_bytes) for of, run in self._first_runs() if self._waits(run)]
+        is_settling = any(isinstance(each.work, LinkWork) for each in self._drafts)
+        if self._core.is_leader and machine.sides and not is_settling:
+            plan = due_link(machine.streams.values(), self._settled_last)
+            if plan is not None and not self._has_room(plan.link.size_bytes):
+                links.append((plan.stream_id, plan.link.size_bytes))
+        if not links:
+            return None
+        (stream_id, size), free_bytes = links[0], self._capacity.free_bytes or 0
+        name = next(each.name for each in machine.streams.values() if each.id == stream_id)
+        return NoRoom(name, ROOM_FACTOR * size, free_bytes, not machine.ready())
+
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Begin the next step if it is due.
 
@@ -152,8 +168,40 @@ class Compactor:
 
     # ---- committed runs, on every node
 
+    def _first_runs(self) -> Iterator[PendingRun]:
+        """Yield each stream's oldest pending run: only a stream's own runs have an order."""
+        seen = set()
+        for stream_id, run in self._machine.compactions:
+            if stream_id not in seen:
+                seen.add(stream_id)
+                yield stream_id, run
+
+    def _waits(self, run: CompactedRun) -> bool:
+        """Return whether the run settles a link, is not begun, and has no room."""
+        if not run.side or (self._work is not None and self._work.run is run):
+            return False
+        is_made = any(each.proposed == run for each in self._drafts)
+        return not is_made and not self._has_room(run.size_bytes)
+
+    def _next_run(self) -> PendingRun | None:
+        """Return the run under way, else the first that can be done; None if all wait for room."""
+        work = self._work
+        if work is not None and any(run is work.run for _, run in self._machine.compactions):
+            return work.stream_id, work.run
+        streams = {each.id: each for each in self._machine.streams.values()}
+        for stream_id, run in self._first_runs():
+            # A run whose records were all trimmed takes no room.
+            if not self._waits(run) or streams[stream_id].segments.row_at(run.base_offset) is None:
+                return stream_id, run
+        return None
+
     def _do_run(self) -> None:
-        stream_id, run = self._machine.compactions[0]
+        pending = self._next_run()
+        if pending is None:
+            self._forget_work()
+            self._end(*self._drafts)
+            return
+        stream_id, run = pending
         if self._row_of(stream_id, run) is None:
             self._forget_work()
             self._finish(stream_id, lambda each: each is run)
@@ -171,8 +219,6 @@ class Compactor:
                 if run.side:
                     self._end(own)
                     self._settle_at = 0.0
-            if run.side and made is None and not self._has_room(run.size_bytes):
-                return
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
         self._run(partial(or_damage, work.step), partial(self._run_stepped, work))
 
@@ -182,11 +228,11 @@ class Compactor:
             self._spend(0)
             self._forget_work()
             self._pause_until(clock.now() + AGAIN_S)
-            self._repairs.report(work.stream_id, result, partial(self._repaired, work.run))
+            self._repairs.report(work.stream_id, result, partial(self._repaired, work))
             return
         size, outcome = result
         self._spend(size)
-        if not self._is_first(work.run):
+        if not self._is_next(work.run):
             self._forget_work()
         elif outcome is Outcome.DONE:
             self._measures.compactions += 1
@@ -201,11 +247,12 @@ class Compactor:
                 extra={"stream_id": work.stream_id, "reason": f"offset {work.run.base_offset}"},
             )
             self._forget_work()
-            self._begin_fetch(work.run)
+            self._begin_fetch(work.stream_id, work.run)
 
-    def _is_first(self, run: CompactedRun) -> bool:
+    def _is_next(self, run: CompactedRun) -> bool:
         """Return whether the run is still the next to do; its stream may have been deleted."""
-        return bool(self._machine.compactions) and self._machine.compactions[0][1] is run
+        pending = self._next_run()
+        return pending is not None and pending[1] is run
 
     def _row_of(self, stream_id: int, run: CompactedRun) -> SegmentRow | None:
         """Return the segment that stands for a run by now; None if all of it was trimmed."""
@@ -219,13 +266,12 @@ class Compactor:
         self._machine.compacted(stream_id, done)
         self._wake()
 
-    def _repaired(self, run: CompactedRun, is_repaired: bool) -> None:
+    def _repaired(self, work: RunWork, is_repaired: bool) -> None:
         """Fetch the run's result if its inputs cannot be repaired: peers have compacted theirs."""
-        if not is_repaired and self._is_first(run) and not self._is_busy:
-            self._begin_fetch(run)
+        if not is_repaired and self._is_next(work.run) and not self._is_busy:
+            self._begin_fetch(work.stream_id, work.run)
 
-    def _begin_fetch(self, run: CompactedRun) -> None:
-        stream_id = self._machine.compactions[0][0]
+    def _begin_fetch(self, stream_id: int, run: CompactedRun) -> None:
         row = self._row_of(stream_id, run)
         if row is not None and not self._fetcher.is_busy:
             self._end(*self._drafts)  # the swap will move their cursors
@@ -296,8 +342,7 @@ class Compactor:
         return LinkWork(self._stream_files, plan)
 
     def _has_room(self, size: int) -> bool:
-        """Return whether the disk can take a link's bytes once more, and as much for the log."""
-        return (self._capacity.free_bytes or 0) > 2 * size
+        return (self._capacity.free_bytes or 0) > ROOM_FACTOR * size
 
     def _draft_stepped(self, draft: _Draft, done: Future[Step | DamagedBatch | None]) -> None:
         step, work = done.result(), draft.work

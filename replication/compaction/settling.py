@@ -22,6 +22,18 @@ from ..state.stream import Link, Stream
 STEP_BYTES = 1 << 20
 PACE_FACTOR = 8
 """Settling's pace as a multiple of `compaction_bytes_per_s`: it decodes nothing."""
+ROOM_FACTOR = 2
+"""Free room that settling needs, in sizes of the link: one for its copy, as much for the log."""
+
+
+class NoRoom(NamedTuple):
+    """A link that waits for room on this node's disk."""
+
+    stream: str
+    needed_bytes: int
+    free_bytes: int
+    holds_up_apply: bool
+    """True if so many runs wait behind it that this node applies nothing."""
 
 
 class DueLink(NamedTuple):

@@ -3,16 +3,26 @@
 from __future__ import annotations
 
 import errno
+import logging
 from collections.abc import Iterable
+from typing import Any
 
 import pytest
 
+from cute_logger.replication import replica
+from cute_logger.replication.calls import alarms
 from cute_logger.replication.config import Limits
+from cute_logger.replication.disk import capacity
 from cute_logger.replication.disk import checkpoints as persistence
 from cute_logger.replication.errors import DiskFull
+from cute_logger.replication.replica import Replica
+from cute_logger.replication.state import file_work
+from cute_logger.replication.state.kafka import held
+from cute_logger.replication.types import Append
+from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint
-from support.replicas import Cluster, MakeCluster, append_of, until
+from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of, until
 
 RESERVE = 1 << 20
 ROOMY = 1 << 40
@@ -125,3 +135,98 @@ async def test_a_checkpoint_without_room_is_tried_again(
     monkeypatch.setattr(checkpoint, "save", save)
     await until(lambda: node.status.vitals().measures.checkpoints, "a checkpoint")
     assert list((cluster.folder_of("n1") / "streams").iterdir()) == []
+
+
+# ---- settling a large transaction takes room
+
+BUSY = Limits(
+    disk_reserve_bytes=0,
+    checkpoint_after_trim_s=0.05,
+    compaction_period_s=0.05,
+    compaction_bytes_per_s=1 << 30,
+)
+LINK_BYTES = 200_000
+"""The size of a large transaction, and the room of a disk that cannot settle it."""
+WAITS, STANDS = "a large transaction waits for room", "applies nothing until there is room"
+
+
+async def with_link(
+    make_cluster: MakeCluster, disks: Disks, monkeypatch: pytest.MonkeyPatch, count: int
+) -> tuple[Cluster, Replica]:
+    """Return a cluster, and its node without room for a link in `s`: a follower if it has any."""
+    monkeypatch.setattr(held, "MEMORY_BYTES", 100)
+    monkeypatch.setattr(file_work, "COMPACTIONS_MAX", 2)
+    monkeypatch.setattr(capacity, "LOOK_S", 0.05)
+    monkeypatch.setattr(replica, "LOOK_S", 0.05)
+    monkeypatch.setattr(alarms, "PATIENCE_S", 0.1)
+    cluster = await make_cluster(count, limits=BUSY)
+    leader = await cluster.leader()
+    node = next((each for each in cluster.running.values() if each is not leader), leader)
+    large = await kafka_append_of(leader, bytes(LINK_BYTES), b"large")
+    till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
+    await leader.held.hold(till, 0, large, timeout_s=60)
+    disks.free = {node.id: LINK_BYTES}
+    await until(lambda: node.status.vitals().disk_free_bytes <= LINK_BYTES, "a look at the disk")
+    await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
+    return cluster, node
+
+
+async def compact(cluster: Cluster, stream: str, runs: int) -> None:
+    """Overwrite a key until the leader has done that many more runs."""
+    leader = await cluster.leader()
+    config = {"cleanup.policy": "compact", "segment.bytes": 1, "min.cleanable.dirty.ratio": "0"}
+    await leader.writes.alter_stream(stream, config, timeout_s=60)
+    measures = leader.status.vitals().measures
+    for _ in range(runs):
+        before = measures.compactions
+        for _ in range(3):
+            append = Append(stream, encode_records([Record(b"v", b"key")]), 1, 1)
+            await leader.writes.append(append, timeout_s=60)
+        await until(lambda before=before: measures.compactions > before, "a run")
+
+
+def alarm(caplog: pytest.LogCaptureFixture, event: str) -> dict[str, Any] | None:
+    return next((vars(each) for each in caplog.records if each.getMessage() == event), None)
+
+
+async def test_a_link_without_room_holds_up_only_its_stream_and_the_log_says_so(
+    make_cluster: MakeCluster,
+    disks: Disks,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    cluster, node = await with_link(make_cluster, disks, monkeypatch, 3)
+    leader, machine = await cluster.leader(), node._engine.machine
+    await until(lambda: machine.compactions and not leader._engine.machine.sides, "the link's run")
+    await leader.writes.create_stream("t", {}, timeout_s=60)
+    await compact(cluster, "t", 3)
+    await until(lambda: node.status.vitals().measures.compactions >= 3, "the other stream's runs")
+    assert await cluster.values(node.id) == [bytes(LINK_BYTES)]
+    assert machine.compactions[0][1].side
+    told = await until(lambda: alarm(caplog, WAITS), "the alarm")
+    assert (told["node"], told["stream"]) == (node.id, "s")
+    assert told["free_bytes"] <= LINK_BYTES < told["needed_bytes"]
+
+    await cluster.stop(node.id)  # a checkpoint after runs that were done out of the log's order
+    await cluster.start(node.id)
+    await compact(cluster, "s", 3)
+    told = await until(lambda: alarm(caplog, STANDS), "the second alarm")
+    assert told["runbook"] == "docs/runbooks/disk-short.md"
+    disks.free = {}
+    machine = cluster.running[node.id]._engine.machine
+    assert (await cluster.values(node.id))[0] == bytes(LINK_BYTES)
+    await until(lambda: not (machine.compactions or machine.sides), "all runs to be done")
+
+
+async def test_a_leader_without_room_to_settle_says_so_and_goes_on_later(
+    make_cluster: MakeCluster,
+    disks: Disks,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    caplog.set_level(logging.INFO)
+    _, node = await with_link(make_cluster, disks, monkeypatch, 1)
+    assert (await until(lambda: alarm(caplog, WAITS), "the alarm"))["stream"] == "s"
+    disks.free = {}
+    await until(lambda: not node._engine.machine.sides, "the link to be settled")
+    await until(lambda: alarm(caplog, f"over: {WAITS}"), "the alarm's end")
