@@ -1,13 +1,13 @@
 """The entries of a btree index that are not in its tree yet, kept for searches; on the loop only.
 
 The indexer hands over what it has taken in. It lags by some milliseconds at best, so a search adds
-the records behind that by itself: then they are decoded once, not once for every condition.
+the records behind that by itself, and the indexer takes those over: each is decoded once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.codec import CODEC_KAFKA
@@ -15,7 +15,8 @@ from ...storage.batches.kafka import kept_kafka_batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
 from ...storage.indexes.leapfrog import Run
-from ...storage.indexes.tree_entries import split
+from ...storage.indexes.tree_entries import OFFSET_SIZE, split
+from ...storage.indexes.value_tree import Witness
 from ...storage.indexes.values import Source
 
 STEP_BYTES: Final = 64 << 10
@@ -26,6 +27,15 @@ _MERGED_MAX: Final = 4_000
 """Entries of a run that is still merged with the next one."""
 
 
+class Digested(NamedTuple):
+    """The entries of some consecutive records."""
+
+    end: int
+    """Offset after the last record."""
+    entries: list[bytes]
+    witness: Witness | None
+
+
 class Newest:
     """Sorted runs of entries for the offsets from the tree's `through` to `end`."""
 
@@ -34,6 +44,9 @@ class Newest:
         """Never changed in place: a search may be reading them on another thread."""
         self.end = through
         self._source = source
+        self._added: list[bytes] = []
+        """The entries that searches have added since the last `take_added`."""
+        self._witness: Witness | None = None
 
     def add(self, start: int, end: int, entries: list[bytes]) -> None:
         """Take the sorted entries of the records in `[start, end)`; any before those are gone."""
@@ -69,7 +82,19 @@ class Newest:
             except CorruptBatch:  # also if it unpacks to too much
                 break
             end, room = batch.next_offset, room - len(body)
-        self.add(self.end, end, sorted(self._source.entries(records)))
+            self._witness = batch.term, batch.index
+        entries = sorted(self._source.entries(records))
+        self._added += entries
+        self.add(self.end, end, entries)
+
+    def take_added(self, start: int) -> Digested | None:
+        """Return what searches have added from `start` on, where the indexer stands; if any."""
+        added, self._added = self._added, []
+        if self.end <= start:
+            return None
+        first = start.to_bytes(OFFSET_SIZE)
+        entries = [each for each in added if each[-OFFSET_SIZE:] >= first]
+        return Digested(self.end, entries, self._witness)
 
     def committed(self, through: int) -> None:
         """Drop the runs that the tree has now."""

@@ -23,7 +23,7 @@ from ..runtime import clock, memory
 from ..state.index_definitions import IndexDefinition
 from ..state.stream import Stream
 from .files import IndexFiles, IndexRef
-from .newest import Newest
+from .newest import Digested, Newest
 
 logger = logging.getLogger(__name__)
 
@@ -162,7 +162,7 @@ class TreeContent:
             return Do(partial(_end_backfill, self.tree), _nothing)
         if self.reached < end:
             is_few = end - self.reached < FEW_RECORDS and now < self._digested_at + GATHER_S
-            return None if is_few and self.is_ready else Read(self.reached, end)
+            return None if is_few and self.is_ready else self._plan_taking_in(end, now)
         self._has_caught_up(end)
         return self._plan_pruning(start, end) or self._plan_check(now)
 
@@ -208,6 +208,12 @@ class TreeContent:
 
     # ---- taking in
 
+    def _plan_taking_in(self, end: int, now: float) -> Plan:
+        read = Read(self.reached, end)
+        if self.newest is None or (added := self.newest.take_added(self.reached)) is None:
+            return read
+        return Do(partial(self._gather, added), partial(self.digested, read=read, now=now))
+
     def digest(self, batches: Sequence[Batch], read: Read) -> object:
         if self.tree is None:
             return batches[0] if batches else None
@@ -220,16 +226,20 @@ class TreeContent:
                 clock.sleep(0)  # lets a waiting thread have Python's lock
                 paused_at = reached
         witness = (batches[-1].term, batches[-1].index) if batches else None
-        entries.sort()
-        self._runs.append(entries)
-        self._sum = self._sum.plus(TreeSum.of(entries))
-        return reached, entries, witness
+        return self._gather(Digested(reached, entries, witness))
+
+    def _gather(self, digested: Digested) -> Digested:
+        """Keep entries for the next commit, on the index thread."""
+        digested.entries.sort()
+        self._runs.append(digested.entries)
+        self._sum = self._sum.plus(TreeSum.of(digested.entries))
+        return digested
 
     def digested(self, result: object, read: Read, now: float) -> None:
         if self.tree is None:
             self._check_witness(result, read.offset)
             return
-        assert isinstance(result, tuple)
+        assert isinstance(result, Digested)
         self.reached, entries, self._witness = result
         self._count += len(entries)
         self._digested_at = now

@@ -21,7 +21,7 @@ from ..errors import NotReady
 from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
 from .fetched import RecordCache
-from .parts import Page, Reader
+from .parts import Page, Reader, index_newest
 from .scan import ROUNDS, SCAN_BYTES, VISITS_MAX, Scan
 from .terms import Terms
 
@@ -88,7 +88,7 @@ class ValueSearch(Scan):
         """Return the range's entries that are not in the tree yet, and the offsets they cover."""
         if self._tree is None:
             return [], range(0)
-        self._index_newest(self._tree, self._end)
+        index_newest(self._tree, self._reader, self._end)
         if (view := self._tree.view()) is None:
             return [], range(0)
         found: list[bytes] = []

@@ -9,6 +9,8 @@ from typing import Final, NamedTuple, Protocol, TypeVar
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
+from ..indexes.newest import STEP_BYTES
+from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
 
 T = TypeVar("T")
@@ -97,6 +99,12 @@ class Page:
         self.records.append(record)
         self.size += size
         return True
+
+
+def index_newest(tree: TreeContent, reader: Reader, end: int) -> None:
+    """Have the index cover the records below `end`, as far as that is cheap."""
+    if (newest := tree.newest) is not None and newest.end < end:
+        newest.add_batches(reader.at_hand(tree.stream, newest.end, STEP_BYTES))
 
 
 def matches(

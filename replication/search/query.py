@@ -10,6 +10,7 @@ from ...storage.indexes.leapfrog import Items
 from ...storage.indexes.values import TEXT, Source, Value, encode
 from ..indexes.filter_content import FilterContent
 from ..indexes.tree_content import TreeContent
+from .parts import Reader, index_newest
 
 _NEEDLES_MAX: Final = 8
 """Values of a term that are looked for in a batch's bytes; with more, decoding it is cheaper."""
@@ -77,16 +78,15 @@ class Query:
                 return True
         return False
 
-    def trees(self) -> list[TreeContent]:
-        """Return the btree indexes of all terms."""
-        trees = (term.tree for item in self._items for term in item if term.tree is not None)
-        return list(dict.fromkeys(trees))
-
-    def indexed(self) -> tuple[Items, int]:
+    def indexed(self, reader: Reader, end: int) -> tuple[Items, int]:
         """Return the terms that trees can answer now, and the offset below which they can.
 
-        Every match is among what these find. The offset is 0 if an item has no such term.
+        Every match is among what these find. The offset is 0 if an item has no such term. The
+        indexes first take in the newest records below `end`.
         """
+        for tree in {term.tree: None for item in self._items for term in item}:
+            if tree is not None:
+                index_newest(tree, reader, end)
         items = []
         for item in self._items:
             trees = [(term.tree, term.points) for term in item if term.tree is not None]

@@ -18,8 +18,6 @@ from typing import Final
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..errors import OffsetTrimmed, unknown_stream
-from ..indexes.newest import STEP_BYTES
-from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
 from .fetched import Fetched, RecordCache
 from .parts import ON_LOOP_BYTES, Page, Part, Reader, Wanted, matches
@@ -49,11 +47,6 @@ class Scan:
         self._fetched = Fetched(stream, reader, cache)
         self._misses = 0
         """Hits whose record was gone or not wanted."""
-
-    def _index_newest(self, tree: TreeContent, end: int) -> None:
-        """Have the index cover the records below `end`, as far as that is cheap."""
-        if (newest := tree.newest) is not None and newest.end < end:
-            newest.add_batches(self._reader.at_hand(self.stream, newest.end, STEP_BYTES))
 
     async def _take(
         self, offsets: Sequence[int], is_wanted: Callable[[int, StoredRecord], bool]

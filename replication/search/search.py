@@ -50,7 +50,7 @@ class Search(Scan):
     async def up(self, start: int, end: int) -> int | None:
         """Fill the page from `[start, end)`; return the next `start`, None if there is no more."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._indexed(end)
+        items, covered = self._query.indexed(self._reader, end)
         if offsets := range(start, min(covered, end)):
             rest, needs_scan = await self._by_index(items, offsets, is_reverse=False)
             if rest and not needs_scan:
@@ -61,7 +61,7 @@ class Search(Scan):
     async def down(self, start: int, end: int) -> int | None:
         """Fill the page downward from `[start, end)`; return the next `end`, None at `start`."""
         start = max(start, self.stream.log_start_offset)
-        items, covered = self._indexed(end)
+        items, covered = self._query.indexed(self._reader, end)
         if end > covered:
             if (top := await self._scan_down(max(covered, start), end)) is not None:
                 return top
@@ -74,12 +74,6 @@ class Search(Scan):
         return rest.stop if rest else None
 
     # ---- index entries
-
-    def _indexed(self, end: int) -> tuple[Items, int]:
-        """Return `Query.indexed`, once the indexes have the newest records below `end`, too."""
-        for tree in self._query.trees():
-            self._index_newest(tree, end)
-        return self._query.indexed()
 
     async def _by_index(
         self, items: Items, offsets: range, *, is_reverse: bool

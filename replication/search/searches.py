@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
+from functools import partial
 from typing import Final
 from weakref import WeakSet
 
 from ...storage.batches.record import StoredRecord
+from ...storage.indexes.leapfrog import find_matches
 from ...storage.indexes.tree_entries import Hit
+from ...storage.indexes.value_tree import BadIndex
 from ...storage.indexes.values import Value, source_of, text
 from ..errors import BadSearch, NotReady, OffsetTrimmed, UnknownKey, unknown_index
 from ..indexes.files import KEY
@@ -15,6 +19,7 @@ from ..indexes.filter_content import FilterContent
 from ..indexes.indexer import Indexer
 from ..indexes.tree_content import TreeContent, find_source
 from ..runtime import clock
+from ..runtime.mapped import MappedReads
 from ..state.index_definitions import BLOOM, BTREE, IndexDefinition
 from ..state.stream import Stream
 from ..types import AskedItems, AskedTerm
@@ -32,6 +37,8 @@ WARN_FROM_RECORDS: Final = 1_000
 """Records that a read by key may have to scan before the missing index is worth a warning."""
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
+_MAPPED_SEEKS: Final = 8
+"""Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
 _KEYS: Final = source_of(KEY)
 _BTREE_KEY: Final = (BTREE, KEY)
 
@@ -42,6 +49,7 @@ class Searches:
         self._indexer = indexer
         self._reader = reader
         self._cache = RecordCache()
+        self._mapped = MappedReads()
         self._warned: WeakSet[Stream] = WeakSet()
         """Streams of which the log has said that they lack an index on keys."""
 
@@ -147,15 +155,33 @@ class Searches:
 
         Raises OffsetTrimmed if some of those records are gone.
         """
-        at: int | None = offsets.start
-        while at is not None:
-            check_kept(stream, at)
+        check_kept(stream, offsets.start)
+        at: int | None = self._skip_on_loop(query, offsets)
+        while at is not None and at < offsets.stop:
             search = self.of(stream, query, _one_record())
             start, at = at, await search.up(at, offsets.stop)
             if search.page.records:
                 return search.page.records[0].offset
             check_kept(stream, start)  # a search passes over what is trimmed while it waits
         return None
+
+    def _skip_on_loop(self, query: Query, offsets: range) -> int:
+        """Return the first of the offsets that a few seeks on the event loop do not rule out.
+
+        This is for conditions, which the leader alone judges: if its disk hangs just when a page is
+        missing, the others replace it, as they would have done anyway.
+        """
+        items, covered = query.indexed(self._reader, offsets.stop)
+        offsets = range(offsets.start, min(covered, offsets.stop))
+        if not offsets or sum(len(values) for item in items for _, values in item) > _MAPPED_SEEKS:
+            return offsets.start
+        find = partial(
+            find_matches, items, offsets, count_max=1, seeks_max=_MAPPED_SEEKS, waits=False
+        )
+        with suppress(BadIndex):
+            if (matched := self._mapped.attempt(find)) is not None:
+                return matched.offsets[0] if matched.offsets else matched.rest.start
+        return offsets.start
 
     def of(self, stream: Stream, query: Query, page: Page) -> Search:
         """Return a search that fills `page`."""

@@ -19,7 +19,7 @@ from ..engine import forced_recovery, log_writer
 from ..raft import core as raft
 from ..raft import following, leading
 from ..raft.upstream import Peer
-from ..runtime import clock, memory
+from ..runtime import clock, mapped, memory
 from ..snapshots import catchup
 from ..snapshots import source as snapshot_source
 from ..state.kafka import held
@@ -38,12 +38,14 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (side_work, "SEGMENT_BYTES_MAX", 600),
 ]
 """Constants of the product, made so small that a few records reach them."""
+PAGE_FAULT_SHARE = 0.01
+"""The chance that the count of page faults is another, so that look-ups go to a worker thread."""
 
 
 @contextmanager
 def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
     """Replace the clocks and sources of randomness by the simulation's own."""
-    folders = Random(f"folders {seed}")
+    folders, pages = Random(f"folders {seed}"), Random(f"pages {seed}")
     replaced: list[tuple[Any, str, Any]] = [
         (clock, "now", monotonic),
         (clock, "sleep", _nothing),
@@ -55,6 +57,7 @@ def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
         (secrets, "randbelow", Random(f"segments {seed}").randrange),
         (secrets, "token_hex", lambda size: folders.randbytes(size).hex()),
         (memory, "give_back", _nothing),
+        (mapped, "page_faults", lambda: pages.random() < PAGE_FAULT_SHARE),
         *BOUNDS,
     ]
     originals = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]

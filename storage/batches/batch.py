@@ -171,7 +171,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         One undecodable record turns all of a Kafka batch into placeholders, so all are decoded,
         unless the caller knows that the batch `is_decodable`.
         """
-        if len(offsets) == 1 and self.count == self.span and self.codec != CODEC_KAFKA:
+        if len(offsets) == 1 and self.is_dense and self.codec != CODEC_KAFKA:
             (offset,) = offsets
             if 0 <= (number := offset - self.base_offset) < self.count:
                 return [self._stored(number, one_row(self.unpacked(), number, self.count))]

@@ -60,15 +60,21 @@ class Matched(NamedTuple):
 
 
 def find_matches(
-    items: Items, offsets: range, *, count_max: int, seeks_max: int, is_reverse: bool = False
+    items: Items,
+    offsets: range,
+    *,
+    count_max: int,
+    seeks_max: int,
+    is_reverse: bool = False,
+    waits: bool = True,
 ) -> Matched:
     """Return the first matches among `offsets`, which all indexes have to cover.
 
     Stops after `count_max` matches, or soon after `seeks_max` seeks. Blocks, unless all of
-    `offsets` lies above the trees. Raises BadIndex.
+    `offsets` lies above the trees. Raises BadIndex; unless it `waits`, also if a tree is in use.
     """
     with ExitStack() as stack:
-        look = _Look(stack, offsets, is_reverse)
+        look = _Look(stack, offsets, is_reverse, waits)
         if len(items) == len(items[0]) == len(items[0][0][1]) == 1:
             view, (value,) = items[0][0]
             places = list(islice(look.places(view, value, look.first), count_max))
@@ -84,13 +90,14 @@ def find_matches(
 class _Look:
     """One look-up's range of places, and its cursors: one for each tree that it needs."""
 
-    def __init__(self, stack: ExitStack, offsets: range, is_reverse: bool) -> None:
+    def __init__(self, stack: ExitStack, offsets: range, is_reverse: bool, waits: bool) -> None:
         self.first = 1 - offsets.stop if is_reverse else offsets.start
         self.end = self.first + len(offsets)
         self.seeks = 0
         self._stack = stack
         self._offsets = offsets
         self._is_reverse = is_reverse
+        self._waits = waits
         self._cursors: dict[ValueIndex, lmdb.Cursor] = {}
 
     def seek(self, view: TreeView, value: bytes, first: int) -> int:
@@ -130,9 +137,9 @@ class _Look:
     def _cursor(self, view: TreeView) -> lmdb.Cursor:
         cursor = self._cursors.get(view.tree)
         if cursor is None:
-            cursor, through = self._stack.enter_context(view.tree.reading())
+            cursor, through = self._stack.enter_context(view.tree.reading(waits=self._waits))
             if cursor is None or through < view.through:
-                raise BadIndex("it is closed, or covers less than it did")
+                raise BadIndex("it is closed or in use, or covers less than it did")
             self._cursors[view.tree] = cursor
         return cursor
 

@@ -12,8 +12,9 @@
 - A commit syncs, except in a back-fill. Then the file `backfilling` holds the machine's boot id,
   and the tree is trusted only within that boot, while the kernel still has all its pages.
 
-`find` may be called while another thread writes. LMDB's readers see the last commit and never wait
-for a writer; the lock only keeps them out while the map is replaced.
+`find` may be called while another thread writes. Readers take turns at one cursor, which the writer
+moves on to each commit. So a reader never waits for a commit, and only reads mapped pages: to begin
+a transaction it would write to LMDB's lock file, which a frozen file system does not let it.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Final, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import msgspec
 
@@ -68,6 +69,12 @@ class _TreeMeta(msgspec.Struct, frozen=True, array_like=True):
     digest: int
 
 
+class _Snapshot(NamedTuple):
+    transaction: lmdb.Transaction
+    cursor: lmdb.Cursor
+    through: int
+
+
 class ValueIndex:
     """A secondary index that maps values to the offsets of their records; `open` makes one."""
 
@@ -80,8 +87,10 @@ class ValueIndex:
         self._identity = identity
         self._durable = durable
         self._env: lmdb.Environment
-        self._replacing = threading.Lock()
-        self._is_closed = False
+        self._snapshot: _Snapshot | None = None
+        """The last commit, for readers; None while the tree is closed."""
+        self._reading = threading.Lock()
+        """Lock of whoever uses or replaces `_snapshot`, or replaces the map."""
 
     @classmethod
     def open(
@@ -134,13 +143,30 @@ class ValueIndex:
         with _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
             is_empty = not transaction.stat()["entries"]
-        if packed is None and is_empty:
-            return
-        meta = _decode(packed)
-        if meta.version != _VERSION or meta.identity != self._identity:
-            raise BadIndex("it is another index's")
-        self.through, self.witness = meta.through, meta.witness
-        self._sum = TreeSum(meta.entries, meta.digest)
+        if packed is not None or not is_empty:
+            meta = _decode(packed)
+            if meta.version != _VERSION or meta.identity != self._identity:
+                raise BadIndex("it is another index's")
+            self.through, self.witness = meta.through, meta.witness
+            self._sum = TreeSum(meta.entries, meta.digest)
+        self._show_commit()
+
+    @contextmanager
+    def _without_readers(self) -> Iterator[None]:
+        """Keep readers out during the block; then they see the last commit. Raises BadIndex."""
+        with self._reading, _translating_errors():
+            if self._snapshot is not None:
+                self._snapshot.transaction.abort()
+                self._snapshot = None
+            yield
+            transaction = self._env.begin()
+            packed = transaction.get(META_KEY)
+            through = _decode(packed).through if packed is not None else 0
+            self._snapshot = _Snapshot(transaction, transaction.cursor(), through)
+
+    def _show_commit(self) -> None:
+        with self._without_readers():
+            pass
 
     def _map(self) -> None:
         import lmdb
@@ -182,11 +208,12 @@ class ValueIndex:
                 self._write(entries, self._meta(through, witness, total))
                 break
             except lmdb.MapFullError:
-                with self._replacing:
+                with self._without_readers():
                     self._env.set_mapsize(2 * self._env.info()["map_size"])
             except lmdb.Error as error:
                 raise _failure(error) from error
         self.through, self.witness, self._sum = through, witness, total
+        self._show_commit()
 
     def _meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
         return msgspec.msgpack.encode(_TreeMeta(_VERSION, self._identity, through, witness, *total))
@@ -207,7 +234,7 @@ class ValueIndex:
         with _translating_errors():
             if self._durable:
                 self._env.sync(True)
-            with self._replacing:
+            with self._without_readers():
                 self._env.close()
                 self.is_backfilling = False
                 self._map()  # `sync` is fixed when LMDB is opened
@@ -238,15 +265,22 @@ class ValueIndex:
             )
 
     @contextmanager
-    def reading(self) -> Iterator[tuple[lmdb.Cursor | None, int]]:
-        """Yield a cursor on the last commit, and its `through`; None and 0 if closed. BadIndex."""
-        with _translating_errors(), self._replacing:
-            if self._is_closed:
-                yield None, 0
-                return
-            with self._env.begin() as transaction, transaction.cursor() as cursor:
-                packed = transaction.get(META_KEY)
-                yield cursor, _decode(packed).through if packed is not None else 0
+    def reading(self, *, waits: bool = True) -> Iterator[tuple[lmdb.Cursor | None, int]]:
+        """Yield a cursor on the last commit, and its `through`. Raises BadIndex.
+
+        Yields None and 0 if the tree is closed; unless it `waits`, also if another thread has it.
+        """
+        import lmdb
+
+        if not self._reading.acquire(blocking=waits):
+            yield None, 0
+            return
+        try:
+            yield (None, 0) if self._snapshot is None else self._snapshot[1:]
+        except lmdb.Error as error:
+            raise _failure(error) from error
+        finally:
+            self._reading.release()
 
     def prune(self, at: bytes, below: int, visits_max: int) -> bytes | None:
         """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.
@@ -260,6 +294,7 @@ class ValueIndex:
             if removed:
                 transaction.put(META_KEY, self._meta(self.through, self.witness, total))
         self._sum = total
+        self._show_commit()
         return next_at
 
     def begin_check(self) -> TreeCheck:
@@ -280,8 +315,8 @@ class ValueIndex:
 
     def close(self) -> None:
         """Close the tree; every completed `add` stays. Closing twice is allowed."""
-        with self._replacing:
-            self._is_closed = True
+        with self._reading:
+            self._snapshot = None
             if hasattr(self, "_env"):
                 self._env.close()
 

@@ -46,9 +46,12 @@ class BatchFinder:
 
     def hop_to(self, offset: int) -> Batch | None:
         """Return the batch that holds `offset`, and check no other; None if anything is amiss."""
-        hint = self._index.find(offset - self._base_offset)
-        chunk = self._store.read_at(hint.position, self.stride(hint))
-        position, due_offset = 0, self._base_offset + hint.relative_offset
+        relative_offset, start, end = self._index.around(offset - self._base_offset)
+        length = (self._store.size if end is None else end) - start
+        if length > self._interval_bytes + BATCH_BYTES_MAX:  # hints are missing
+            return None
+        chunk = self._store.read_at(start, length)
+        position, due_offset = 0, self._base_offset + relative_offset
         while position + BATCH_HEADER_SIZE <= len(chunk):
             size, span, base_offset = EXTENT.unpack_from(chunk, position)
             if base_offset != due_offset or not span:

@@ -98,6 +98,13 @@ class OffsetIndex:
         number = bisect_right(self._entries, key, 0, self._count)
         return unpack_entry(self._entries[number - 1]) if number else START
 
+    def around(self, relative_offset: int) -> tuple[int, int, int | None]:
+        """Return the fields of what `find` does, and the position of the next entry, if any."""
+        entries = self._entries
+        number = bisect_right(entries, relative_offset << 32 | _LOW, 0, self._count)
+        entry = entries[number - 1] if number else 0
+        return entry >> 32, entry & _LOW, entries[number] & _LOW if number < self._count else None
+
     def behind(self, entry: IndexEntry) -> IndexEntry | None:
         """Return the entry after `entry`, which may be START; None after the last."""
         number = bisect_right(self._entries, pack_entry(*entry), 0, self._count)

@@ -24,7 +24,7 @@ from ...node.logs import facts_of
 from ...replication.config import ReplicaConfig
 from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
-from ...replication.runtime import memory
+from ...replication.runtime import mapped, memory
 from ...replication.sim.world.disk import SimDisk
 from ...storage.filesystem import FileSystem
 from .system import tcp
@@ -259,4 +259,5 @@ def install() -> None:
     """Give nodes their simulated disks, and keep the interpreter's real memory from them."""
     vars(node_module).update(Replica=_Replica)
     vars(memory).update(_resident_bytes=lambda: 0, give_back=lambda: None)
+    vars(mapped).update(page_faults=lambda: 0)
     os.environ.pop("NOTIFY_SOCKET", None)

@@ -4,8 +4,10 @@ from index entries, without reading the records that they pass over.
 
 from __future__ import annotations
 
+import itertools
 import json
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from random import Random
 
@@ -13,6 +15,7 @@ import pytest
 
 from cute_logger.replication.errors import OffsetTrimmed
 from cute_logger.replication.indexes import indexer, newest, tree_content
+from cute_logger.replication.runtime import clock, mapped
 from cute_logger.replication.search import scan, search
 from cute_logger.replication.search.query_pages import AskedQuery
 from cute_logger.replication.search.terms import Asked
@@ -155,6 +158,71 @@ def test_records_that_the_indexer_has_not_reached_are_read_once(node: Counting) 
     assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(100))
     node.settle()
     assert not kept.runs
+
+
+def test_the_indexer_takes_over_what_searches_have_decoded(node: Indexed, monkeypatch) -> None:
+    node.define("tag", "btree", INDEXES["tag"])
+    node.settle()
+    content = node.indexer.tree(node.stream, node.stream.indexes["tag"].id)
+    opened = content.tree
+    monkeypatch.delattr(tree_content, "records_of")
+    for number in range(40):
+        node.append(event("E", ["all", f"own{number}"]))
+        assert node.first_match([item(tag=[f"own{number}"])], number - 1) == number
+        if number == 20:
+            node.trim(20)
+        node.turn(number % 3 == 0)
+    node.now += tree_content.CHECK_PAUSE_S
+    node.settle()
+    assert (content.tree, content.through) == (opened, 40), "its checksum is right"
+    node.crash()
+    node.open()
+    node.settle()
+    assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(20, 40))
+
+
+@pytest.fixture
+def committed(node: Counting, monkeypatch) -> Counting:
+    """A node whose trees have all of its records, and all of their pages in memory."""
+    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    define_all(node)
+    node.append(*[event("E", ["all", f"half{n % 2}", f"own{n}"]) for n in range(100)])
+    node.append(event("E", ["half0", "half1"]))
+    node.settle()
+    return node
+
+
+def test_a_condition_that_takes_few_seeks_needs_no_thread(committed: Counting) -> None:
+    assert committed.first_match([item(type=["E"], tag=["new"]) + item(tag=["all"])], -1) is None
+    assert committed.first_match([item(tag=["own7"])], 7) is None
+    assert committed.jobs == 0
+    assert committed.first_match([item(tag=["half0"]) + item(tag=["half1"])], -1) == 100
+    assert committed.first_match([item(tag=[f"new{n}" for n in range(9)])], -1) is None
+    assert committed.jobs == 2
+
+
+def test_conditions_leave_the_loop_for_a_while_after_a_page_fault(
+    committed: Counting, monkeypatch
+) -> None:
+    monkeypatch.setattr(mapped, "page_faults", itertools.count().__next__)
+    began = clock.now()
+    for passed_s, jobs in ((0, 0), (0, 1), (mapped.COLD_S - 1, 2), (mapped.COLD_S + 1, 2)):
+        monkeypatch.setattr(clock, "now", lambda passed_s=passed_s: began + passed_s)
+        assert committed.first_match([item(tag=["new"])], -1) is None
+        assert committed.jobs == jobs
+
+
+def test_the_loop_does_not_wait_for_a_tree_that_is_in_use(committed: Counting, monkeypatch) -> None:
+    tree = committed.indexer.tree(committed.stream, committed.stream.indexes["tag"].id).tree
+    with ExitStack() as other_reader:
+        other_reader.enter_context(tree.reading())
+
+        async def run(job):
+            other_reader.close()
+            return job()
+
+        monkeypatch.setattr(committed, "run", run)
+        assert committed.first_match([item(tag=["own7"])], -1) == 7
 
 
 def test_the_rarest_term_decides_the_cost(node: Counting, monkeypatch) -> None:

@@ -201,8 +201,9 @@ def test_rot_in_a_page_is_found_by_the_check(open_index, path: Path, kind: str) 
     assert rotten != (path / "data.mdb").read_bytes()
     (path / "data.mdb").write_bytes(rotten)
     index = open_index()
-    hits = [offsets(look(index, value_of(n), value_of(n) + b"\xff" * 9)) for n in range(10)]
-    assert hits != [list(range(n, 5000, 10)) for n in range(10)], "a look does not notice"
+    numbers = range(9, -1, -1)  # upward, the cursor would go from leaf to leaf without a branch
+    hits = [offsets(look(index, value_of(n), value_of(n) + b"\xff" * 9)) for n in numbers]
+    assert hits != [list(range(n, 5000, 10)) for n in numbers], "a look does not notice"
     with pytest.raises(BadIndex):
         check(index)
 

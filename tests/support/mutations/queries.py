@@ -76,6 +76,17 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Newest, "committed", lambda self, through: original(self, self.end))
 
 
+@mutation("the indexer loses what a search has decoded", "Newest.take_added", DECISIONS)
+def _(patch: pytest.MonkeyPatch) -> None:
+    original = Newest.take_added
+
+    def take_added(self: Newest, start: int) -> Any:
+        self._added = []
+        return original(self, start)
+
+    patch.setattr(Newest, "take_added", take_added)
+
+
 @mutation("later pages of a query show a later moment", "Search.up", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
     original = Search.up

@@ -1,0 +1,42 @@
+"""Short reads of memory-mapped files on the event loop, as long as their pages are in memory.
+
+A change of threads costs ten times as much as a look-up in a mapped B+tree. But a page that the
+system has dropped makes the reader wait for the disk, and nothing tells beforehand. So each read's
+page faults are counted: the loop waits for the disk in at most one read every `COLD_S`.
+"""
+
+from __future__ import annotations
+
+import math
+import resource
+from collections.abc import Callable
+from typing import Final, TypeVar
+
+from . import clock
+
+T = TypeVar("T")
+
+COLD_S: Final = 10.0
+"""Time for which the loop takes no read, after one that had to wait for the disk."""
+_THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
+
+
+def page_faults() -> int:
+    """Return how often this thread has waited for a page from the disk."""
+    return resource.getrusage(_THREAD).ru_majflt
+
+
+class MappedReads:
+    def __init__(self) -> None:
+        self._cold_until = -math.inf
+
+    def attempt(self, read: Callable[[], T]) -> T | None:
+        """Run `read` now and return its result; None if it is for a worker thread to run."""
+        if clock.now() < self._cold_until:
+            return None
+        before = page_faults()
+        try:
+            return read()
+        finally:
+            if page_faults() != before:
+                self._cold_until = clock.now() + COLD_S
