@@ -57,6 +57,7 @@ class Persistence:
         self._replays_long = journal.last_index - machine.applied_index > LONG_REPLAY
         self._no_checkpoint_until = float("-inf")
         self._checkpoint_index = machine.applied_index
+        self._former = self._former_members()
         self._measured = (0, 0, 0)
         self._pinned_index: int | None = None
         self._log_ages_at = clock.now() + limits.wal_retain_s
@@ -144,9 +145,17 @@ class Persistence:
             self._machine.dropped = False
             soon = clock.now() + self._limits.checkpoint_after_trim_s
             self._checkpoint_at = min(self._checkpoint_at, soon)
+        if (former := self._former_members()) != self._former:
+            # After a crash only a checkpoint tells that a removal was committed; without that, a
+            # node that hears no leader would admit the removed one (`Members.may_be_member`).
+            self._former, self._checkpoint_at = former, clock.now()
         is_large = self._bytes_since_checkpoint() >= self._limits.checkpoint_bytes
         if is_large or clock.now() >= self._checkpoint_at:
             self.checkpoint(lambda: None)
+
+    def _former_members(self) -> tuple[str, ...]:
+        members = self._machine.members
+        return members.former if members is not None else ()
 
     def _bytes_since_checkpoint(self) -> int:
         """Return the log's bytes since the checkpoint, cached: most turns apply nothing."""

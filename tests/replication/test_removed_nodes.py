@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from cute_logger.replication.config import Limits
+from cute_logger.replication.engine import reports
 from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
@@ -110,5 +112,32 @@ async def test_the_key_of_a_removed_node_opens_nothing(
         assert await cluster.values(old) == [b"secret", b"more"]
         assert thief.got == []
         assert all(node.status.term < FUTURE for node in cluster.running.values())
+    finally:
+        await thief.peers.close()
+
+
+async def test_a_removal_holds_after_a_crash_without_a_leader(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only a checkpoint tells a node that starts alone that the removal was committed."""
+    monkeypatch.setattr(reports, "LEADERLESS_S", 0.1)
+    cluster = await make_cluster(4, timing=FAST, limits=Limits(checkpoint_s=3600))
+    leader = await cluster.leader()
+    gone, kept, other = (name for name in cluster.running if name != leader.id)
+    await leader.members.remove(gone, timeout_s=60)
+    await cluster.stop(gone)
+    removal = (await cluster.leader())._engine.core.members.index
+    persistence = cluster.running[kept]._engine.background.persistence
+    await until(lambda: persistence.covered_index >= removal, "a checkpoint with the removal")
+    for name in (kept, other, leader.id):
+        await cluster.crash(name)
+    await cluster.start(kept)
+    members = cluster.running[kept]._engine.core.members
+    await until(lambda: members.is_leaderless, "the node to miss a leader")
+    thief = Thief(cluster, gone, QUESTIONS)
+    await thief.peers.start(thief)
+    try:
+        await thief.knocks(cluster)
+        assert thief.got == []
     finally:
         await thief.peers.close()
