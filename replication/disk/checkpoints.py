@@ -50,13 +50,14 @@ class Persistence:
         self.write_at = float("inf")
         """Time at which the applied batches are due to be written."""
         self.is_fetching = False
-        """True while this node fetches a snapshot, which may name a side that has gone here."""
+        """True while this node fetches a snapshot, which may name files that are done with here."""
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
         self._replays_long = journal.last_index - machine.applied_index > LONG_REPLAY
         self._no_checkpoint_until = float("-inf")
         self._checkpoint_index = machine.applied_index
+        self._former = self._former_members()
         self._measured = (0, 0, 0)
         self._pinned_index: int | None = None
         self._log_ages_at = clock.now() + limits.wal_retain_s
@@ -144,9 +145,17 @@ class Persistence:
             self._machine.dropped = False
             soon = clock.now() + self._limits.checkpoint_after_trim_s
             self._checkpoint_at = min(self._checkpoint_at, soon)
+        if (former := self._former_members()) != self._former:
+            # After a crash only a checkpoint tells that a removal was committed; without that, a
+            # node that hears no leader would admit the removed one (`Members.may_be_member`).
+            self._former, self._checkpoint_at = former, clock.now()
         is_large = self._bytes_since_checkpoint() >= self._limits.checkpoint_bytes
         if is_large or clock.now() >= self._checkpoint_at:
             self.checkpoint(lambda: None)
+
+    def _former_members(self) -> tuple[str, ...]:
+        members = self._machine.members
+        return members.former if members is not None else ()
 
     def _bytes_since_checkpoint(self) -> int:
         """Return the log's bytes since the checkpoint, cached: most turns apply nothing."""
@@ -161,13 +170,14 @@ class Persistence:
         self._checkpoint_began = clock.now()
         self.write_now()
         snapshot = Snapshot(self._machine)
+        removes = not self.is_fetching  # a fetch asks for nothing that it has found here
         deleted: list[int] = []
-        if not self.is_fetching:  # a fetch asks for nothing that it has found here
+        if removes:
             deleted, self._machine.deleted = self._machine.deleted, []
-        job = partial(self._save, snapshot, deleted)
+        job = partial(self._save, snapshot, deleted, removes=removes)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
-    def _save(self, snapshot: Snapshot, deleted: list[int]) -> bool:
+    def _save(self, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
         """Return False if the disk has no room for a checkpoint: the last one stays in force."""
         states = self._stream_files.sync()
         try:
@@ -176,8 +186,8 @@ class Persistence:
             if error.errno != errno.ENOSPC:
                 raise
             return False
-        # Only now: the previous checkpoint still named these files.
-        self._stream_files.remove(deleted)
+        if removes:  # only now: the previous checkpoint still named these files
+            self._stream_files.remove(deleted)
         memory.give_back()  # a load leaves a tenth of the memory unused
         return True
 
