@@ -20,6 +20,7 @@ from .partitions import Topics
 from .pipelines import Pipelines
 from .replicated_transactions import ReplicatedTransactions
 from .transactions import Holder, Transactions
+from .wake_ups import WakeUps
 
 logger = logging.getLogger(__name__)
 
@@ -56,6 +57,7 @@ class Broker:
         context.has_members = self.coordinator.has_members
         self.pipelines = Pipelines()
         self.transactions = Transactions(context)
+        self.wake_ups = WakeUps()
         self._replicated = ReplicatedTransactions(context, self.start)
         self._tasks: set[asyncio.Task[None]] = set()
         self._told: set[str] = set()

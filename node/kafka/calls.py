@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
@@ -36,6 +36,8 @@ class Call:
 
     broker: Broker
     transport: asyncio.Transport
+    close: Callable[[str], None]
+    """Closes the connection, and logs the reason."""
     client: str
     """The client id of the request's header."""
     version: int
@@ -43,6 +45,8 @@ class Call:
     caller: Caller
     secret: str | None = None
     """The client's token. The handler that authenticates sets both this and `caller`."""
+    software: str | None = None
+    """The name of the client's library. ApiVersions sets it for the connection."""
     held_bytes: int = 0
     """Bytes of the answer budget held until the client has read the answer."""
     is_pressed: bool = False

@@ -72,6 +72,7 @@ class KafkaConnection(BinaryConnection):
         super().__init__(broker.context, slot)
         self._broker = broker
         self._secret: str | None = None
+        self._software: str | None = None
         self._received = Received()
         self._wanted: int | None = None
         """Size of the request that is arriving; None until its size field is read."""
@@ -215,18 +216,20 @@ class KafkaConnection(BinaryConnection):
         call = self._call = Call(
             self._broker,
             self._transport,
+            self._end,
             request.client,
             request.version,
             request.fields,
             self._caller,
             self._secret,
+            self._software,
         )
         self._press()
         try:
             return await handle(call, request.message)
         finally:
             self._call = None
-            self._caller, self._secret = call.caller, call.secret
+            self._caller, self._secret, self._software = call.caller, call.secret, call.software
             if self._is_closing:
                 self._context.answers.give_back(call.held_bytes)
             else:

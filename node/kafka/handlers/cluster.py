@@ -29,6 +29,7 @@ _INTERNAL: Final = (*SYSTEMS, "__consumer_offsets", "__share_group_state", "__tr
 
 async def api_versions(call: Call) -> Values:
     """List the supported versions. A request of an unknown version arrives here without fields."""
+    call.software = call.fields.get("software")
     return {
         "error": NONE if call.fields else UNSUPPORTED_VERSION,
         "keys": [

@@ -39,6 +39,7 @@ from ..protocol.errors import (
 )
 from ..protocol.fields import Values
 from ..transactions import Holder
+from ..wake_ups import is_librdkafka
 from .offsets import each_partition
 from .positions import commit_of
 
@@ -134,6 +135,8 @@ async def add_offsets(call: Call) -> Values:
         await call.broker.transactions_of(holder).open(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}
+    if is_librdkafka(call.software):
+        call.broker.wake_ups.start(holder, call.close)
     return {}
 
 
@@ -144,6 +147,7 @@ async def commit_offsets(call: Call) -> Values:
     refused, committer, commits = NONE, None, list[OffsetCommit]()
     try:
         holder = _holder_of(call)
+        call.broker.wake_ups.cancel(holder)
         call.check("write", group=fields["group"])
         coordinator.check_leading()
         if fields["member"] or fields["generation"] >= 0:

@@ -1,0 +1,46 @@
+"""Waking up librdkafka producers that wait for a group's coordinator in vain.
+
+Once librdkafka 2.16 has seen each node go down, it drops its handles of all of them and starts over
+from its bootstrap servers. But its cache of group coordinators keeps the old handle. So after its
+next AddOffsetsToTxn it waits, beyond every timeout, for a connection that nobody makes. It asks for
+the coordinator again only when one of its connections opens or closes, so the node closes one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable
+from typing import Final
+
+from .transactions import Holder
+
+PATIENCE_S = 1.0
+"""Wait for TxnOffsetCommit. A producer that has tried the previous leader first takes 0.5 s."""
+_LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
+"""The names that librdkafka and its bindings give in ApiVersions."""
+
+
+def is_librdkafka(software: str | None) -> bool:
+    return _LIBRDKAFKA.search(software or "") is not None
+
+
+class WakeUps:
+    """The producers that have announced offsets, and have yet to send them."""
+
+    def __init__(self) -> None:
+        self._timers: dict[Holder, asyncio.TimerHandle] = {}
+
+    def start(self, holder: Holder, close: Callable[[str], None]) -> None:
+        """Call `close` with the reason after `PATIENCE_S`, unless `cancel` comes first."""
+
+        def wake_up() -> None:
+            del self._timers[holder]
+            close("its offsets did not come; this makes librdkafka look for their coordinator")
+
+        self.cancel(holder)
+        self._timers[holder] = asyncio.get_running_loop().call_later(PATIENCE_S, wake_up)
+
+    def cancel(self, holder: Holder) -> None:
+        if holder in self._timers:
+            self._timers.pop(holder).cancel()
