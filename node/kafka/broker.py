@@ -16,6 +16,7 @@ from ...replication.errors import NoLeader, NotLeader, ReplicationError
 from ..requests.admission.context import Context
 from ..requests.reads.freshness import before_refusing
 from .groups.coordinator import Coordinator
+from .hangups import Hangups
 from .partitions import Topics
 from .pipelines import Pipelines
 from .replicated_transactions import ReplicatedTransactions
@@ -54,6 +55,7 @@ class Broker:
         self.topics = Topics(context)
         self.coordinator = Coordinator(context)
         context.has_members = self.coordinator.has_members
+        self.hangups = Hangups(context)
         self.pipelines = Pipelines()
         self.transactions = Transactions(context)
         self._replicated = ReplicatedTransactions(context, self.start)

@@ -81,6 +81,7 @@ _AT_ONCE: Final = (*_FOR_STRANGERS, "Metadata", "FindCoordinator", "DescribeClus
 
 async def handle(call: Call, message: Message) -> Outcome:
     """Return the answer to a request. Raises Problem or ReplicationError if there is none."""
+    await call.broker.hangups.check_serving(call.transport, message)
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
         raise Problem("unauthenticated", "a token is wanted: SASL PLAIN, with it as password")
     if message.name in _ON_LEADER and not call.broker.is_leading:

@@ -132,6 +132,7 @@ async def add_offsets(call: Call) -> Values:
     try:
         holder = _holder_of(call)
         await call.broker.transactions_of(holder).open(holder, call.timeout_s)
+        call.broker.hangups.expect_offsets(holder, call.transport)
     except Exception as error:
         return {"error": _number_of(call, error)}
     return {}
@@ -144,6 +145,7 @@ async def commit_offsets(call: Call) -> Values:
     refused, committer, commits = NONE, None, list[OffsetCommit]()
     try:
         holder = _holder_of(call)
+        call.broker.hangups.stop_expecting(holder)
         call.check("write", group=fields["group"])
         coordinator.check_leading()
         if fields["member"] or fields["generation"] >= 0:
@@ -197,6 +199,7 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
 async def end_transaction(call: Call) -> Values:
     try:
         holder = _holder_of(call)
+        call.broker.hangups.stop_expecting(holder)
         transactions = call.broker.transactions_of(holder)
         end = transactions.commit if call.fields["commits"] else transactions.abort
         await end(holder, call.timeout_s)

@@ -68,6 +68,11 @@ class BinaryConnection(asyncio.Protocol, ABC):
         self._slot.leave()
         self._watchdog.cancel()
 
+    def drop_if_idle(self) -> None:
+        """End the connection unless a request or an answer is under way."""
+        if not (self._is_in_use() or self._partial_progress() or self._is_write_paused):
+            self._transport.abort()
+
     def pause_writing(self) -> None:
         self._is_write_paused = True
         self._regulate()

@@ -6,8 +6,15 @@ from typing import Any
 
 import pytest
 
+from cute_logger.node.kafka import hangups
 from cute_logger.replication.engine import engine
 from cute_logger.replication.levels import NEWEST_LEVEL
+
+
+@pytest.fixture(autouse=True)
+def patient_with_offsets(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A test may take its time between AddOffsetsToTxn and the offsets."""
+    monkeypatch.setattr(hangups, "OFFSETS_S", 600)
 
 
 @pytest.fixture
