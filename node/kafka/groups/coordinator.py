@@ -113,7 +113,7 @@ class Coordinator:
         group, is_replicated = self.find(name), self.is_replicated
         if not is_replicated and group.generation == 0:
             return None  # after a failover, former members may commit what they did
-        if claimed.generation >= 0 or group.members:
+        if claimed.generation >= 0 or group.members or group.has_former_member:
             member = group.current_member(claimed.member, claimed.instance, claimed.generation)
             # As in Kafka, a transaction need not wait for the assignment: the next owner of its
             # partitions waits for it.

@@ -16,6 +16,7 @@ requests are only here: a rebalance that a failover interrupts begins again.
 from __future__ import annotations
 
 import asyncio
+import time
 import uuid
 from collections.abc import Callable
 from typing import Final
@@ -46,6 +47,8 @@ PROTOCOLS_MAX: Final = 100
 _TYPE_CHARS_MAX: Final = 255
 INITIAL_DELAY_S: Final = 0.1
 """Time that the first member waits for others."""
+FORMER_MEMBER_S: Final = 10.0
+"""Time for which a commit from outside is taken for that of a member from before a restore."""
 
 
 class Group:
@@ -67,6 +70,8 @@ class Group:
         """The timeout of the states JOINING and SYNCING."""
         self._is_in_initial_delay = False
         """Whether the group still waits `INITIAL_DELAY_S` for more members."""
+        self._stranger_at = float("-inf")
+        """When an unknown member was last told to join again."""
         for member in self.members.values():
             room.take(member.row.size)
             self.heard(member)
@@ -159,8 +164,18 @@ class Group:
             raise Refusal(FENCED_INSTANCE_ID, f"{instance} has joined again since")
         known = static or self.members.get(member_id)
         if known is None:
+            if member_id:
+                self._stranger_at = time.monotonic()
             raise Refusal(UNKNOWN_MEMBER_ID, "join again")
         return known
+
+    @property
+    def has_former_member(self) -> bool:
+        """Whether a member has just called, though nobody has joined: it is from before a restore.
+
+        aiokafka then commits its position as an outsider, which would skip the new records below.
+        """
+        return not self.generation and time.monotonic() - self._stranger_at < FORMER_MEMBER_S
 
     def current_member(self, member_id: str, instance: str | None, generation: int) -> Member:
         """Return a member of the current generation, and renew its session. Raises Refusal."""
