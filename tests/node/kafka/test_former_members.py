@@ -23,6 +23,8 @@ def for_the_whole_test(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
+    await node.create("orders")
+    await node.append("orders", *"ab")
     data, cluster_id = node.config.data, node.replica.status.cluster_id
 
     def go_back() -> None:
@@ -36,9 +38,7 @@ async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
             while not got.endswith(wanted):
                 got += (await consumer.getone()).value
 
-    await node.create("orders")
-    await node.append("orders", *"ab")
-    async with AIOKafkaConsumer(
+    consumer = AIOKafkaConsumer(
         "orders",
         bootstrap_servers=":".join(map(str, node.config.http)),
         group_id="g",
@@ -46,7 +46,9 @@ async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
         auto_commit_interval_ms=600_000,  # it still commits before it joins again
         heartbeat_interval_ms=200,
         session_timeout_ms=600_000,
-    ) as consumer:
+    )
+    await consumer.start()
+    try:
         await read(b"ab")
         await consumer.commit()
         await while_away(node, lambda: shutil.copytree(data, f"{data}.then"))
@@ -56,6 +58,8 @@ async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
         await while_away(node, go_back)
         await node.append("orders", *"fghij")
         await read(b"fghij")
+    finally:  # without a node, it would try its last commit for ever
+        await asyncio.wait_for(consumer.stop(), DEADLINE_S)
 
 
 async def test_others_can_commit_again_soon(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
