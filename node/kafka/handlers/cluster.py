@@ -9,6 +9,7 @@ from ...stream_settings import complete_stream_config
 from ..acts import note_creation
 from ..broker import Cluster
 from ..calls import SYSTEMS, Call, each_once
+from ..fenced import reset_if_fenced
 from ..partitions import NO_ID
 from ..protocol.errors import (
     INVALID_TOPIC,
@@ -53,6 +54,7 @@ async def metadata(call: Call) -> Values:
     """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
     await broker.know_leader()
+    await reset_if_fenced(call)  # a node that has just started may have heard of it meanwhile
     if wanted is None or (not wanted and call.version == 0):
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]

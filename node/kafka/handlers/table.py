@@ -9,6 +9,7 @@ from ...requests.admission.access import STRANGER
 from ...requests.problems import Problem
 from ..acts import note_act
 from ..calls import Call, Outcome
+from ..fenced import reset_if_fenced
 from ..protocol.messages import Message
 from .cluster import api_versions, describe_cluster, metadata
 from .fetch import fetch
@@ -81,6 +82,7 @@ _AT_ONCE: Final = (*_FOR_STRANGERS, "Metadata", "FindCoordinator", "DescribeClus
 
 async def handle(call: Call, message: Message) -> Outcome:
     """Return the answer to a request. Raises Problem or ReplicationError if there is none."""
+    await reset_if_fenced(call)
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
         raise Problem("unauthenticated", "a token is wanted: SASL PLAIN, with it as password")
     if message.name in _ON_LEADER and not call.broker.is_leading:

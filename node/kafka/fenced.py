@@ -1,0 +1,32 @@
+"""A fenced node's answer to Kafka's clients: a reset, as if the node had died.
+
+A client forgets its bootstrap servers for the brokers that the first answer names, and a fenced
+node can name none that leads anywhere. After a reset the client tries its next bootstrap server.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+from contextlib import suppress
+from typing import Final
+
+from .calls import Call
+
+_PAUSE_S: Final = 0.1
+"""Pause before a reset: kafka-python backs off only from a node that refuses to connect."""
+_NO_LINGER: Final = struct.pack("ii", 1, 0)
+
+
+async def reset_if_fenced(call: Call) -> None:
+    """Return unless this node is fenced; then reset the connection, which cancels the request."""
+    if call.broker.context.fenced_by is None:
+        return
+    await asyncio.sleep(_PAUSE_S)
+    # After an orderly close, kafkajs would try the same bootstrap server again.
+    with suppress(OSError):  # the client has left
+        if (sock := call.transport.get_extra_info("socket")) is not None:
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)
+    call.transport.abort()
+    await asyncio.Event().wait()
