@@ -15,8 +15,8 @@ from typing import Final
 
 from .transactions import Holder
 
-PATIENCE_S = 1.0
-"""Wait for TxnOffsetCommit. A producer that has tried the previous leader first takes 0.5 s."""
+PATIENCE_S = 2.0
+"""Wait for TxnOffsetCommit. librdkafka sleeps on if it is woken within a second of its own wait."""
 _LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
 """The names that librdkafka and its bindings give in ApiVersions."""
 
