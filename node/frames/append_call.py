@@ -1,7 +1,7 @@
 """One append that came as a frame, up to its answer.
 
-An append needs no task and no timer beside the replica's, unless it has conditions or its records
-are checked on another thread.
+An append needs no task and no timer beside the replica's, unless its records are checked on another
+thread, or its conditions cannot be judged at once.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from time import perf_counter
 from typing import Final
 
@@ -86,15 +87,18 @@ class AppendCall:
         sent, timeout_s = _sent(self._frame.payload)
         if caller is not ANYBODY:
             caller.check("write", stream=sent.stream)
-        loop = asyncio.get_running_loop()
-        if sent.conditions:
-            self._task = loop.create_task(self._on_conditions(sent, timeout_s))
-            return None
         append = small_append_of(context, sent)
+        if sent.conditions:
+            settle = partial(self._judged, sent, timeout_s)
+            if append is None:
+                settle(None)
+            else:
+                replica.writes.submit_append(append, settle, timeout_s=timeout_s)
+            return None
         if append is not None and after is None:
             replica.writes.submit_append(append, self._settled, timeout_s=timeout_s)
             return None
-        self._task = loop.create_task(self._queue(append or sent, timeout_s, after))
+        self._task = asyncio.create_task(self._queue(append or sent, timeout_s, after))
         return self._task
 
     async def _queue(
@@ -110,6 +114,16 @@ class AppendCall:
             replica.writes.submit_append(append, self._settled, timeout_s=timeout_s)
         except Exception as error:
             self._failed(error)
+
+    def _judged(
+        self, sent: Sent, timeout_s: float, outcome: Receipt | ReplicationError | None
+    ) -> None:
+        """Answer an append with conditions; without an outcome, go on in a task."""
+        if outcome is not None:
+            self._settled(outcome)
+            return
+        left_s = timeout_s - (perf_counter() - self._began)
+        self._task = asyncio.create_task(self._on_conditions(sent, left_s))
 
     async def _on_conditions(self, sent: Sent, timeout_s: float) -> None:
         try:

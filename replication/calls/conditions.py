@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition, Guard, Verdict, Watch, condition_failed
 from ..errors import ConditionFailed, NotReady, Refused, unknown_stream
+from ..search.query import Query
 from ..search.searches import Searches
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.machine import StateMachine
@@ -26,6 +27,38 @@ async def guard_of(
     repeat.
     """
     watches = []
+    for watch, query, applied in _watched(machine, searches, conditions):
+        watches.append(watch)
+        found = await searches.first_match(watch.stream, query, applied)
+        if found is not None:
+            raise condition_failed(found, watch.part_index)
+    return Guard(command, watches, machine, knows_all=knows_all)
+
+
+def guard_at_once(
+    machine: StateMachine,
+    searches: Searches,
+    command: AppendBatch,
+    conditions: Sequence[AppendCondition],
+    *,
+    knows_all: Callable[[], bool],
+) -> Guard | None:
+    """Return what `guard_of` does; None where that may have to wait, or refuse."""
+    watches = []
+    try:
+        for watch, query, applied in _watched(machine, searches, conditions):
+            watches.append(watch)
+            if searches.skip_on_loop(watch.stream, query, applied) < applied.stop:
+                return None
+    except Refused:
+        return None
+    return Guard(command, watches, machine, knows_all=knows_all)
+
+
+def _watched(
+    machine: StateMachine, searches: Searches, conditions: Sequence[AppendCondition]
+) -> Iterator[tuple[Watch, Query, range]]:
+    """Yield each condition's watch, its query, and the offsets that the watch leaves unchecked."""
     for name, condition, part_index in conditions:
         stream = machine.streams.get(name)
         if stream is None:
@@ -36,11 +69,8 @@ async def guard_of(
         query = searches.query(stream, condition.items, start=start)
         # The condition's offset may lie ahead: a new leader has not applied everything yet.
         checked_to = max(stream.next_offset, start)
-        watches.append(Watch(stream, query.accepts, checked_to, part_index, query.may_be_in))
-        found = await searches.first_match(stream, query, range(start, checked_to))
-        if found is not None:
-            raise condition_failed(found, part_index)
-    return Guard(command, watches, machine, knows_all=knows_all)
+        watch = Watch(stream, query.accepts, checked_to, part_index, query.may_be_in)
+        yield watch, query, range(start, checked_to)
 
 
 class Confirmed:

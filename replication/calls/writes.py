@@ -44,7 +44,7 @@ from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..types import Append, Receipt, StreamConfig, StreamInfo
 from .batch_reads import resolve
-from .conditions import Confirmed, guard_of, passed_offset
+from .conditions import Confirmed, guard_at_once, guard_of, passed_offset
 from .reads import Reads
 from .sizes import too_large
 
@@ -88,23 +88,30 @@ class Writes:
         Also raises BatchTooLarge, DiskFull and apply's refusals (certainly not written).
         """
         command = self._checked(append)
-        conditions = [AppendCondition(append.stream, each, None) for each in append.conditions]
-        receipt = await self.call_if(command, len(append.body), conditions, timeout_s)
+        receipt = await self.call_if(command, len(append.body), _conditions_of(append), timeout_s)
         return cast("Receipt", receipt)
 
     def submit_append(self, append: Append, settle: Settle, *, timeout_s: float) -> None:
-        """Append a batch without conditions, for a caller that has no task to wait in.
+        """Append a batch, for a caller that has no task to wait in.
 
-        An immediate refusal is raised. Else `settle` is called later, once, with the receipt or the
-        ReplicationError; at most `LATE_S` after the time is over.
+        An immediate refusal is raised. Else `settle` is called once, with the receipt or the
+        ReplicationError; at most `LATE_S` after the time is over. It gets None if conditions cannot
+        be judged without waiting: nothing was written, and `append` has to do it.
         """
-        assert not append.conditions
+        command, guard = self._checked(append), None
+        if append.conditions:
+            machine, searches = self._engine.machine, self._reads.searches
+            conditions = _conditions_of(append)
+            guard = guard_at_once(machine, searches, command, conditions, knows_all=self.knows_all)
+            if guard is None:
+                settle(None)
+                return
 
         def settled(outcome: Any) -> None:
             del self._deadlines[pending]
-            settle(outcome)
+            settle(None if outcome is Verdict.LOOK_AGAIN else outcome)
 
-        pending = self.submit(self._checked(append), len(append.body), settled)
+        pending = self.submit(command, len(append.body), settled, guard)
         self._end_after(timeout_s, pending)
 
     def check_append(self, append: Append) -> None:
@@ -353,6 +360,10 @@ def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> Append
         append.codec,
         append.keyless,
     )
+
+
+def _conditions_of(append: Append) -> list[AppendCondition]:
+    return [AppendCondition(append.stream, each, None) for each in append.conditions]
 
 
 def _same(refusal: Refused) -> Refused:

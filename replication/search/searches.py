@@ -155,8 +155,7 @@ class Searches:
 
         Raises OffsetTrimmed if some of those records are gone.
         """
-        check_kept(stream, offsets.start)
-        at: int | None = self._skip_on_loop(query, offsets)
+        at: int | None = self.skip_on_loop(stream, query, offsets)
         while at is not None and at < offsets.stop:
             search = self.of(stream, query, _one_record())
             start, at = at, await search.up(at, offsets.stop)
@@ -165,12 +164,13 @@ class Searches:
             check_kept(stream, start)  # a search passes over what is trimmed while it waits
         return None
 
-    def _skip_on_loop(self, query: Query, offsets: range) -> int:
+    def skip_on_loop(self, stream: Stream, query: Query, offsets: range) -> int:
         """Return the first of the offsets that a few seeks on the event loop do not rule out.
 
         This is for conditions, which the leader alone judges: if its disk hangs just when a page is
-        missing, the others replace it, as they would have done anyway.
+        missing, the others replace it, as they would have done anyway. Raises OffsetTrimmed.
         """
+        check_kept(stream, offsets.start)
         items, covered = query.indexed(self._reader, offsets.stop)
         offsets = range(offsets.start, min(covered, offsets.stop))
         if not offsets or sum(len(values) for item in items for _, values in item) > _MAPPED_SEEKS:

@@ -16,6 +16,8 @@ from cute_logger.client import (
     Unchanged,
     UnknownKey,
 )
+from cute_logger.replication.engine.guards import Guard, Verdict
+from cute_logger.replication.runtime import mapped
 from cute_logger.replication.search import scan
 
 COUNT = 1_200
@@ -107,6 +109,27 @@ async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_ind
     assert [(each.levelno, each.remedy) for each in told] == (
         [] if has_index else [(logging.WARNING, "cute index create s by-key key")]
     )
+
+
+async def test_a_condition_needs_a_task_only_if_it_cannot_be_judged_at_once(
+    node, monkeypatch
+) -> None:
+    monkeypatch.setattr(mapped, "page_faults", lambda: 0)
+    async with AsyncClient([node.config.http_url]) as log:
+        await filled(log)
+        await indexed(node, log)
+        in_task = Mock(wraps=node.replica.writes.append)
+        monkeypatch.setattr(node.replica.writes, "append", in_task)
+        await log.produce("s", "v", key="k7", only_if=Unchanged("k7", MINE[-1]))
+        assert in_task.call_count == 0
+        with pytest.raises(ConditionFailed):
+            await log.produce("s", "v", key="k7", only_if=Unchanged("k7", MINE[-1]))
+        assert in_task.call_count == 1
+
+        judge, first = Guard.judge, [Verdict.LOOK_AGAIN]
+        monkeypatch.setattr(Guard, "judge", lambda *a: first.pop() if first else judge(*a))
+        receipt = await log.produce("s", "v", key="k7", only_if=Unchanged("k7", COUNT))
+        assert (receipt.offset, in_task.call_count) == (COUNT + 1, 2)
 
 
 async def test_entries_of_compacted_records_cost_no_pages(node, monkeypatch) -> None:
