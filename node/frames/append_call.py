@@ -89,7 +89,7 @@ class AppendCall:
             caller.check("write", stream=sent.stream)
         append = small_append_of(context, sent)
         if sent.conditions:
-            settle = partial(self._judged, sent, timeout_s)
+            settle = partial(self._judged, append or sent, timeout_s)
             if append is None:
                 settle(None)
             else:
@@ -116,18 +116,19 @@ class AppendCall:
             self._failed(error)
 
     def _judged(
-        self, sent: Sent, timeout_s: float, outcome: Receipt | ReplicationError | None
+        self, append: Append | Sent, timeout_s: float, outcome: Receipt | ReplicationError | None
     ) -> None:
         """Answer an append with conditions; without an outcome, go on in a task."""
         if outcome is not None:
             self._settled(outcome)
             return
         left_s = timeout_s - (perf_counter() - self._began)
-        self._task = asyncio.create_task(self._on_conditions(sent, left_s))
+        self._task = asyncio.create_task(self._on_conditions(append, left_s))
 
-    async def _on_conditions(self, sent: Sent, timeout_s: float) -> None:
+    async def _on_conditions(self, append: Append | Sent, timeout_s: float) -> None:
         try:
-            append = await append_of(self._context, sent)
+            if isinstance(append, Sent):
+                append = await append_of(self._context, append)
             receipt = await self._context.live_replica().writes.append(append, timeout_s=timeout_s)
         except Exception as error:
             self._failed(error)

@@ -8,7 +8,8 @@ The leader has its segment already and only puts it in its place. All steps are 
 streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
 
 Links are settled in the same way (`settling.py`). A pass may take hours, so the leader takes turns
-between its steps and those of a link. A link that waits for room holds up only its stream's runs.
+between its steps and those of a link. A link that waits for room holds up its stream's runs, and on
+the leader new passes.
 
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
@@ -53,7 +54,7 @@ WAIT_S = 0.05
 AGAIN_S = 1.0
 """Pause after a failure."""
 BEHIND_MAX = 16
-"""Pending runs beyond which the compactor works without pauses."""
+"""Pending runs beyond which the compactor works without pauses; those that wait for room count."""
 FIRST_REQUEST = 1 << 32
 """Start of the compactor's request numbers, above those of repairs."""
 
@@ -114,7 +115,7 @@ class Compactor:
             return None
         (stream_id, size), free_bytes = links[0], self._capacity.free_bytes or 0
         name = next(each.name for each in machine.streams.values() if each.id == stream_id)
-        return NoRoom(name, ROOM_FACTOR * size, free_bytes, not machine.ready())
+        return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.has_too_many_runs)
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Begin the next step if it is due.

@@ -9,7 +9,7 @@ from typing import Final
 from weakref import WeakSet
 
 from ...storage.batches.record import StoredRecord
-from ...storage.indexes.leapfrog import find_matches
+from ...storage.indexes.leapfrog import Items, find_matches
 from ...storage.indexes.tree_entries import Hit
 from ...storage.indexes.value_tree import BadIndex
 from ...storage.indexes.values import Value, source_of, text
@@ -26,7 +26,7 @@ from ..types import AskedItems, AskedTerm
 from .by_value import ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
 from .fetched import RecordCache
-from .parts import FilterCounts, Page, Reader
+from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
 from .query import Query, Term
 from .search import Search
 from .terms import Asked, Terms, parsed
@@ -39,6 +39,8 @@ NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
 _MAPPED_SEEKS: Final = 8
 """Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
+_NEEDLE_BATCHES: Final = 8
+"""Newest batches whose bytes a condition searches, rather than have the indexes decode them."""
 _KEYS: Final = source_of(KEY)
 _BTREE_KEY: Final = (BTREE, KEY)
 
@@ -165,14 +167,33 @@ class Searches:
         return None
 
     def skip_on_loop(self, stream: Stream, query: Query, offsets: range) -> int:
-        """Return the first of the offsets that a few seeks on the event loop do not rule out.
+        """Return the first of the offsets that a short look on the event loop does not rule out.
 
         This is for conditions, which the leader alone judges: if its disk hangs just when a page is
         missing, the others replace it, as they would have done anyway. Raises OffsetTrimmed.
         """
         check_kept(stream, offsets.start)
+        items, covered = query.indexed(self._reader, 0)
+        if self._bytes_rule_out(stream, query, range(max(covered, offsets.start), offsets.stop)):
+            at = self._seek(items, range(offsets.start, min(covered, offsets.stop)))
+            return at if at < covered else offsets.stop
         items, covered = query.indexed(self._reader, offsets.stop)
-        offsets = range(offsets.start, min(covered, offsets.stop))
+        return self._seek(items, range(offsets.start, min(covered, offsets.stop)))
+
+    def _bytes_rule_out(self, stream: Stream, query: Query, offsets: range) -> bool:
+        """Return True if the offsets lie in a few batches in memory whose bytes rule them out."""
+        if not offsets:
+            return True
+        batches = self._reader.at_hand(stream, offsets.start, ON_LOOP_BYTES)
+        if not 0 < len(batches) <= _NEEDLE_BATCHES or batches[-1].next_offset < offsets.stop:
+            return False
+        return not any(
+            each.codec or each.size > ON_LOOP_BYTES or query.may_be_in(bytes(each.body))
+            for each in batches
+        )
+
+    def _seek(self, items: Items, offsets: range) -> int:
+        """Return the first of the offsets that a few seeks in the indexes do not rule out."""
         if not offsets or sum(len(values) for item in items for _, values in item) > _MAPPED_SEEKS:
             return offsets.start
         find = partial(

@@ -76,12 +76,18 @@ class FileWork:
 
     def ready(self) -> bool:
         """Return whether more may be applied, or False if too much waits for the disk."""
+        if self.unwritten_bytes >= self._unwritten_bytes_max:
+            return False
+        return not self.compactions or not self.has_too_many_runs
+
+    @property
+    def has_too_many_runs(self) -> bool:
+        """True if so many compactions wait that nothing is applied."""
         # Settling waits for room on the disk, which only a trim or a deletion may bring.
         runs = self.compactions
-        is_behind = len(runs) >= COMPACTIONS_MAX and (
+        return len(runs) >= COMPACTIONS_MAX and (
             sum(not run.side for _, run in runs) >= COMPACTIONS_MAX
         )
-        return self.unwritten_bytes < self._unwritten_bytes_max and not is_behind
 
     def take_unwritten(self) -> dict[int, Unwritten]:
         """Return and reset the work that waits for the files; `written` counts it off."""

@@ -13,8 +13,8 @@
   and the tree is trusted only within that boot, while the kernel still has all its pages.
 
 `find` may be called while another thread writes. Readers take turns at one cursor, which the writer
-moves on to each commit. So a reader never waits for a commit, and only reads mapped pages: to begin
-a transaction it would write to LMDB's lock file, which a frozen file system does not let it.
+moves on to each commit. So a reader only reads mapped pages: to begin a transaction it would write
+to LMDB's lock file, which a frozen file system does not let it.
 """
 
 from __future__ import annotations
@@ -155,18 +155,25 @@ class ValueIndex:
     def _without_readers(self) -> Iterator[None]:
         """Keep readers out during the block; then they see the last commit. Raises BadIndex."""
         with self._reading, _translating_errors():
-            if self._snapshot is not None:
-                self._snapshot.transaction.abort()
-                self._snapshot = None
+            self._end_snapshot()
             yield
-            transaction = self._env.begin()
-            packed = transaction.get(META_KEY)
-            through = _decode(packed).through if packed is not None else 0
-            self._snapshot = _Snapshot(transaction, transaction.cursor(), through)
+            self._renew_snapshot()
 
     def _show_commit(self) -> None:
-        with self._without_readers():
-            pass
+        with self._reading, _translating_errors():
+            self._renew_snapshot()
+
+    def _end_snapshot(self) -> None:
+        if self._snapshot is not None:
+            self._snapshot.transaction.abort()
+            self._snapshot = None
+
+    def _renew_snapshot(self) -> None:
+        self._end_snapshot()
+        transaction = self._env.begin()
+        packed = transaction.get(META_KEY)
+        through = _decode(packed).through if packed is not None else 0
+        self._snapshot = _Snapshot(transaction, transaction.cursor(), through)
 
     def _map(self) -> None:
         import lmdb
@@ -278,6 +285,9 @@ class ValueIndex:
         try:
             yield (None, 0) if self._snapshot is None else self._snapshot[1:]
         except lmdb.Error as error:
+            if waits:  # a transaction that has met a bad page refuses all others too
+                with _translating_errors():
+                    self._renew_snapshot()
             raise _failure(error) from error
         finally:
             self._reading.release()

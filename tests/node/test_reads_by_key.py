@@ -129,7 +129,7 @@ async def test_a_condition_needs_a_task_only_if_it_cannot_be_judged_at_once(
         judge, first = Guard.judge, [Verdict.LOOK_AGAIN]
         monkeypatch.setattr(Guard, "judge", lambda *a: first.pop() if first else judge(*a))
         receipt = await log.produce("s", "v", key="k7", only_if=Unchanged("k7", COUNT))
-        assert (receipt.base_offset, in_task.call_count) == (COUNT + 1, 2)
+        assert (receipt.first_offset, in_task.call_count) == (COUNT + 1, 2)
 
 
 async def test_entries_of_compacted_records_cost_no_pages(node, monkeypatch) -> None:

@@ -151,13 +151,23 @@ def test_records_that_the_indexer_has_not_reached_are_read_once(node: Counting) 
         node.append(event("E", ["all", f"own{number}"]))
         node.reads = 0
         for _ in range(3):
-            assert node.first_match([item(tag=["all"]) + item(tag=["none"])], -1) is None
-        assert node.reads == 1
+            assert node.first_match([item(tag=["all"]) + item(tag=["own"])], -1) is None
+        assert node.reads == 2, "for its bytes, which have both texts, and to decode it"
     kept = node.indexer.tree(node.stream, node.stream.indexes["tag"].id).newest
     assert len(kept.runs) < 8
     assert node.query(AskedQuery([item(tag=["all"])]), 100) == list(range(100))
     node.settle()
     assert not kept.runs
+
+
+def test_a_few_new_batches_are_ruled_out_by_their_bytes(node: Counting) -> None:
+    define_all(node)
+    kept = node.indexer.tree(node.stream, node.stream.indexes["tag"].id).newest
+    for number in range(9):
+        assert kept.end == 0
+        node.append(event("E", [f"own{number}"]))
+        assert node.first_match([item(tag=["none"])], -1) is None
+    assert (kept.end, node.jobs) == (9, 0)
 
 
 def test_the_indexer_takes_over_what_searches_have_decoded(node: Indexed, monkeypatch) -> None:

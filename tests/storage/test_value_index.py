@@ -208,6 +208,21 @@ def test_rot_in_a_page_is_found_by_the_check(open_index, path: Path, kind: str) 
         check(index)
 
 
+def test_a_page_that_lmdb_refuses_spoils_no_other_look(open_index, path: Path) -> None:
+    index = open_index()
+    fill(index, 5000)
+    index.close()
+    rotten = bytearray((path / "data.mdb").read_bytes())
+    for position in pages(bytes(rotten), 2):
+        if rotten.find(entry(value_of(3), 2503), position, position + 4096) >= 0:
+            rotten[position + 10] = 0  # neither leaf nor branch
+    (path / "data.mdb").write_bytes(rotten)
+    index = open_index()
+    with pytest.raises(BadIndex):
+        look(index, entry(value_of(3), 2503), value_of(4))
+    assert offsets(look(index, value_of(7), value_of(8))) == list(range(7, 5000, 10))
+
+
 def test_a_look_waits_for_no_writer_and_sees_whole_transactions(open_index) -> None:
     index = open_index(backfill=True)
     seen: list[tuple[int, int]] = []

@@ -71,7 +71,7 @@ class Group:
         self._is_in_initial_delay = False
         """Whether the group still waits `INITIAL_DELAY_S` for more members."""
         self._stranger_at = float("-inf")
-        """When an unknown member was last told to join again."""
+        """Time of the last heartbeat or commit from a member while the group had none."""
         for member in self.members.values():
             room.take(member.row.size)
             self.heard(member)
@@ -164,8 +164,6 @@ class Group:
             raise Refusal(FENCED_INSTANCE_ID, f"{instance} has joined again since")
         known = static or self.members.get(member_id)
         if known is None:
-            if member_id:
-                self._stranger_at = time.monotonic()
             raise Refusal(UNKNOWN_MEMBER_ID, "join again")
         return known
 
@@ -179,6 +177,8 @@ class Group:
 
     def current_member(self, member_id: str, instance: str | None, generation: int) -> Member:
         """Return a member of the current generation, and renew its session. Raises Refusal."""
+        if generation >= 0 and member_id and not self.members:
+            self._stranger_at = time.monotonic()
         member = self.member(member_id, instance)
         member.is_unheard = False
         if generation != self.generation:

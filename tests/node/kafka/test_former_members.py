@@ -71,6 +71,8 @@ async def test_others_can_commit_again_soon(node: Any, monkeypatch: pytest.Monke
             return one(answer["topics"])["error"]
 
         former = OUTSIDER | {"generation": 1, "member": "former"}
+        await end.ask("LeaveGroup", 0, group=former["group"], member="former")
+        assert await commit() == 0, "one that has left commits no more"
         assert (await end.ask("Heartbeat", **former))["error"] == UNKNOWN_MEMBER
         assert await commit() == UNKNOWN_MEMBER
         monkeypatch.setattr(group, "FORMER_MEMBER_S", 0)
