@@ -47,14 +47,14 @@ async def producer_id(request: Any, node: Any) -> int:
 async def test_not_a_throttled_one(node: Any, producer_id: int, monkeypatch, is_at_once) -> None:
     writes, submit = node.replica.writes, node.replica.writes.submit
 
-    def crowded(command: Any, *rest: Any) -> Any:
+    def crowded(command: Any, size: int, settle: Any, guard: Any = None) -> Any:
         if not isinstance(command, AppendBatch):
-            return submit(command, *rest)
+            return submit(command, size, settle, guard)
         writes.submit = submit
         if is_at_once:
             raise Throttled("no room")
         late = type("Late", (), {"cleared": 0, "judge": lambda *_: Throttled("no time")})
-        return submit(command, *rest, late())
+        return submit(command, size, settle, late())
 
     monkeypatch.setattr(writes, "submit", crowded)
     async with kafka(node.config.http) as end:
