@@ -11,6 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
+from cute_logger.replication.config import Limits
 from support.two_sites import FAR, FIRST, TwoSites, two_sites
 from trials.tools.calls import latencies
 from trials.tools.trial import Trial
@@ -77,6 +78,9 @@ async def _round(
             trial.note(f"{row}: at the end", {"seconds behind": behind_s or 0.0})
 
     async def anew() -> None:
+        # The last turn's stream leaves the disk at a checkpoint, which must not fall into this one.
+        await asyncio.sleep(Limits().checkpoint_after_trim_s + 1)
+        os.sync()
         await log.create_stream("load")
         await turn(None, seconds / 3)  # to warm up, also the line's congestion window
 
