@@ -27,7 +27,7 @@ for line in sys.stdin:
     producer.commit_transaction()
     print("committed", flush=True)
 """
-"""It runs in a process of its own, because nothing ends a call that hangs."""
+"""A transactional producer, run in a process of its own: nothing else ends a call that hangs."""
 
 
 async def test_confluent_kafka_commits_offsets_after_it_lost_all_connections(node: Any) -> None:
