@@ -116,6 +116,31 @@ async def test_a_backup_sends_only_what_is_new(
     assert checked(place) == []
 
 
+async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
+    start_node: Any, place: Folder, tmp_path: Path
+) -> None:
+    """The active segment of an idle compacted stream is sealed, which leaves an empty one."""
+    node = await start_node(compaction_period=100)
+    await node.create("vault", **{"cleanup.policy": "compact", "max.compaction.lag.ms": 1})
+    async with AsyncClient([node.config.http_url]) as client:
+        await client.produce("vault", "secret", key="c7")
+        async with asyncio.timeout(60):
+            while True:
+                backup = (await taking.take(BackupCalls(client), place, BAR)).backup
+                (log,) = catalog.state_of(place, backup).logs.values()
+                if log.segments[-1] == (1, 0):
+                    break
+                await asyncio.sleep(0.1)
+    assert checked(place) == []
+    config = node_config(tmp_path / "restored")
+    build(place, backup, config.data, "n1", config.cluster, BAR)
+    async with leading(config) as restored:
+        async with AsyncClient([config.http_url]) as client:
+            assert (await client.produce("vault", "next", key="c8")).first_offset == 1
+        records = (await restored.read("vault"))["records"]
+        assert [record["value"] for record in records] == ["secret", "next"]
+
+
 async def test_a_segment_that_goes_meanwhile_makes_it_begin_again(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

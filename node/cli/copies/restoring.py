@@ -158,7 +158,8 @@ def contents(
             bar.advance(len(data))
             yield stream, segment, data
         seams = {each.base_offset: each for each in logs[stream].compacted}
-        chain.end_segment(seams.get(segment.base_offset), names[-1])
+        last = names[-1] if names else f"stream {stream}, {segment}"  # an empty one has no piece
+        chain.end_segment(seams.get(segment.base_offset), last)
     for stream, chain in chains.items():
         if chain.link.next_offset != logs[stream].log_end_offset:
             raise BadBackup(f"stream {stream} does not end where the backup's state says")
