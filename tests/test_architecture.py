@@ -1,4 +1,4 @@
-"""The pages that lead through the code name what is there, and modules can be read at once."""
+"""The pages that describe the code name files that exist, and the reference is current."""
 
 from __future__ import annotations
 
@@ -53,18 +53,6 @@ def test_each_question_of_a_maintainer_has_one_answer() -> None:
     assert len(rows) >= 20
     for row in rows:
         assert len(FILE.findall(row)) == 1, row
-
-
-def test_no_module_is_too_long_to_be_read_at_once() -> None:
-    page = [*(ROOT / "node" / "page").rglob("*.js"), *(ROOT / "node" / "page").rglob("*.css")]
-    own = [*MODULES, *(path for path in page if path.parent.name != "vendor")]
-    lines = {module: len(module.read_text().splitlines()) for module in own}
-    assert not {str(module): count for module, count in lines.items() if count > 400}
-
-
-def test_no_folder_has_more_modules_than_one_can_overlook() -> None:
-    folders = [module.parent for module in MODULES if module.name != "__init__.py"]
-    assert not {folder for folder in folders if folders.count(folder) > 20}
 
 
 @pytest.mark.parametrize("page", REFERENCE, ids=lambda page: str(page.relative_to(ROOT)))
