@@ -6,13 +6,15 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, Literal, TypeAlias, get_args
 
 from .open_jobs import JobCounts
 from .runtime import clock
 
 FLUSH_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
 
+DerivedWork: TypeAlias = Literal["index", "compaction", "jobs", "conversion"]
+"""Work that is computed from stored records, and whose failure must not stop the node."""
 
 RECENT_S: Final = 60.0
 """Age up to which a duration counts as recent."""
@@ -81,6 +83,10 @@ class Measures:
     """Total duration of compaction's steps, including their wait for the streams' worker thread."""
     damaged_checkpoints: int = 0
     """Number of checkpoints that were found damaged and rewritten."""
+    derived_work_errors: dict[DerivedWork, int] = field(
+        default_factory=lambda: dict.fromkeys(get_args(DerivedWork), 0)
+    )
+    """Number of errors that affected one record, stream or index, by kind of work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -86,6 +86,7 @@ class NodeCollector(Collector):
             yield from _compaction(vitals)
             yield from _disk(vitals)
             yield from _damage(vitals)
+            yield _derived_work_errors(vitals)
             yield from _backups(status)
             yield from limits(context.replica)
 
@@ -346,6 +347,19 @@ def _damage(vitals: Vitals) -> Iterator[Metric]:
         "Bytes read in the background to find damage. It stands still for scrub_pause at most.",
         measures.scrubbed_bytes,
     )
+
+
+def _derived_work_errors(vitals: Vitals) -> Metric:
+    errors = CounterMetricFamily(
+        "cute_derived_work_errors",
+        "Errors in work derived from stored records: index, compaction, jobs, or conversion to"
+        " another format. Each affects one record, stream or index. Look closer when it rises: the"
+        " node's log names the stream and the reason.",
+        labels=("work",),
+    )
+    for work, count in vitals.measures.derived_work_errors.items():
+        errors.add_metric((work,), count)
+    return errors
 
 
 def _gauge(name: str, documentation: str, value: float) -> Metric:
