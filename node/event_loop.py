@@ -1,26 +1,144 @@
-"""The node's event loop: asyncio's, but with few ready connections in each iteration.
+"""The node's event loop: asyncio's, with few ready connections per iteration and a stall monitor.
 
 asyncio handles all ready connections before it runs the callbacks that they schedule. With hundreds
 of clients an iteration takes tens of milliseconds, and an append needs ten iterations. epoll
 returns ready connections round-robin, so a limit starves none of them.
+
+A stall is one long iteration: no socket is read and no timer fires until it ends. It is measured in
+CPU time of the loop's thread, so waiting for a busy machine does not count. `cute sim --app`
+replaces the two clocks and the logger here, so that measuring does not advance simulated time.
 """
 
 from __future__ import annotations
 
 import asyncio
+import logging
+import math
 import select
 import selectors
 import sys
+from collections import deque
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic, thread_time
 from typing import Any, Final
+
+logger = logging.getLogger(__name__)
 
 READY_MAX: Final = 32
 """Connections handled in one iteration of the loop."""
+STALL_S: Final = 0.2
+"""CPU time above which an iteration is a stall."""
+QUIET_S: Final = 10.0
+"""Minimum time between two warnings, unless the second stall is the longest so far."""
+_SLOW_CALLBACK_S: Final = 0.001
+"""Elapsed time above which a callback's CPU time is read; that costs a system call."""
+
+
+@dataclass
+class Stalls:
+    longest_s: float = 0.0
+    """CPU time of the longest iteration, even if it is below STALL_S."""
+    count: int = 0
+    """Iterations above STALL_S."""
 
 
 def new_event_loop() -> asyncio.AbstractEventLoop:
-    if sys.platform != "linux":
-        return asyncio.new_event_loop()
-    return asyncio.SelectorEventLoop(_FewAtATime())
+    return _MonitoredLoop(_FewAtATime() if sys.platform == "linux" else None)
+
+
+def stalls() -> Stalls:
+    """Return the running loop's stalls; zeros unless `new_event_loop` created it."""
+    loop = asyncio.get_running_loop()
+    return loop.stalls if isinstance(loop, _MonitoredLoop) else Stalls()
+
+
+class _TimedQueue(deque[Any]):
+    """The loop's queue of ready callbacks, which finds the slowest one of each iteration.
+
+    asyncio has no hook around callbacks, but it takes each from this queue just before running it.
+    """
+
+    __slots__ = ("_running", "_started_at", "cpu_s", "slowest", "slowest_s")
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._running: object = None
+        self._started_at = 0.0
+        self.cpu_s = 0.0
+        """The latest reading of the thread's CPU clock."""
+        self.slowest: object = None
+        self.slowest_s = 0.0
+
+    def popleft(self) -> Any:
+        handle = deque.popleft(self)
+        now = monotonic()
+        if now - self._started_at > _SLOW_CALLBACK_S and self._running is not None:
+            self._charge(now)
+        self._running, self._started_at = handle._callback, now
+        return handle
+
+    def end_iteration(self) -> None:
+        if self._running is None:
+            self.cpu_s = thread_time()
+        else:
+            self._charge(monotonic())
+            self._running = None
+
+    def _charge(self, now: float) -> None:
+        before_s, self.cpu_s = self.cpu_s, thread_time()
+        # The CPU time includes the fast callbacks before; the elapsed time, other processes.
+        took_s = min(self.cpu_s - before_s, now - self._started_at)
+        if took_s > self.slowest_s:
+            self.slowest, self.slowest_s = self._running, took_s
+
+
+class _MonitoredLoop(asyncio.SelectorEventLoop):
+    def __init__(self, selector: selectors.BaseSelector | None) -> None:
+        super().__init__(selector)
+        self._ready = _TimedQueue()
+        self._quiet_until = -math.inf
+        self.stalls = Stalls()
+
+    def run_forever(self) -> None:
+        self._ready.end_iteration()  # the thread's earlier work is not the loop's
+        super().run_forever()
+
+    def _run_once(self) -> None:
+        ready = self._ready
+        before_s = ready.cpu_s
+        super()._run_once()  # type: ignore[misc]  # private, so missing from the stubs
+        ready.end_iteration()
+        took_s = ready.cpu_s - before_s
+        if took_s > STALL_S:
+            self._report(took_s)
+        if took_s > self.stalls.longest_s:
+            self.stalls.longest_s = took_s
+        ready.slowest, ready.slowest_s = None, 0.0
+
+    def _report(self, took_s: float) -> None:
+        self.stalls.count += 1
+        if monotonic() >= self._quiet_until or took_s > self.stalls.longest_s:
+            self._quiet_until = monotonic() + QUIET_S
+            logger.warning(
+                "event loop stalled for %.0f ms of CPU time, %.0f ms of it in %s",
+                took_s * 1000,
+                self._ready.slowest_s * 1000,
+                _name_of(self._ready.slowest),
+            )
+
+
+def _name_of(callback: object) -> str:
+    """Name a callback without its arguments, which may hold records or tokens."""
+    while isinstance(callback, partial):
+        callback = callback.func
+    owner = getattr(callback, "__self__", None)
+    if isinstance(owner, asyncio.Task):
+        callback = owner.get_coro()
+    name: str = getattr(callback, "__qualname__", type(callback).__qualname__)
+    if isinstance(owner, asyncio.Transport):  # all sockets share asyncio's callbacks
+        return f"{name} of {type(owner.get_protocol()).__qualname__}"
+    return name
 
 
 if sys.platform == "linux":

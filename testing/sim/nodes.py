@@ -14,8 +14,9 @@ from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
 from random import Random
-from typing import Final
+from typing import Any, Final
 
+from ...node import event_loop
 from ...node import node as node_module
 from ...node.config import NodeConfig
 from ...node.config_sources import load_config
@@ -28,7 +29,8 @@ from ...replication.runtime import mapped, memory
 from ...replication.sim.world.disk import SimDisk
 from ...storage.filesystem import FileSystem
 from .system import tcp
-from .system.kernel import Process, kernel
+from .system.chance import real_thread_time
+from .system.kernel import Fiber, Process, kernel
 from .system.process_state import send_signal
 
 NODES: Final = 3
@@ -70,6 +72,21 @@ class NodeProcess(Process):
         self.node = node
         self.replica: Replica | None = None
         """The replica, once it has recovered."""
+        self._others_cpu_s = 0.0
+        """Real CPU time that the interpreter has spent outside this node's event loop."""
+        self._loop_cpu_s = 0.0
+
+    def take_turn(self, fiber: Fiber) -> None:
+        if fiber is not self.fibers[0]:
+            super().take_turn(fiber)
+            return
+        self._others_cpu_s = real_thread_time() - self._loop_cpu_s
+        super().take_turn(fiber)
+        self._loop_cpu_s = self.loop_cpu_s()
+
+    def loop_cpu_s(self) -> float:
+        """Return the real CPU time of the event loop's thread; valid during its turn."""
+        return real_thread_time() - self._others_cpu_s
 
     def run(self) -> None:
         logging.root.handlers = [_Log(self.node)]
@@ -115,6 +132,20 @@ class _Log(logging.Handler):
         elif record.levelno >= logging.ERROR and text not in EXPECTED_ERRORS:
             failure = f"{self._node.id} logged an error: {facts_of(record)} {self.format(record)}"
             self._node.cluster.on_failure(failure)
+
+
+class _StallLog(logging.LoggerAdapter[logging.Logger]):
+    """The stall monitor's logger. Stalls are real, so they must not affect the simulation."""
+
+    def log(self, *args: Any, **kwargs: Any) -> None:
+        with kernel.process.taking_no_time():
+            super().log(*args, **kwargs)
+
+
+def _loop_cpu_s() -> float:
+    process = kernel.process
+    assert isinstance(process, NodeProcess)
+    return process.loop_cpu_s()
 
 
 class Node:
@@ -258,6 +289,8 @@ def _config(number: int) -> NodeConfig:
 def install() -> None:
     """Give nodes their simulated disks, and keep the interpreter's real memory from them."""
     vars(node_module).update(Replica=_Replica)
+    stall_log = _StallLog(event_loop.logger)
+    vars(event_loop).update(thread_time=_loop_cpu_s, monotonic=_loop_cpu_s, logger=stall_log)
     vars(memory).update(_resident_bytes=lambda: 0, give_back=lambda: None)
     vars(mapped).update(page_faults=lambda: 0)
     os.environ.pop("NOTIFY_SOCKET", None)

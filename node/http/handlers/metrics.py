@@ -29,6 +29,7 @@ from ....replication.cluster_status import ClusterStatus
 from ....replication.levels import build_version
 from ....replication.measures import Durations, Vitals
 from ....replication.replica import Replica
+from ...event_loop import stalls
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
 from ..request import Request
@@ -73,6 +74,7 @@ class NodeCollector(Collector):
         yield _counter(
             "cute_audit_lost", "Acts that `_audit` lacks: the log has them.", context.audit.lost
         )
+        yield from _event_loop()
         yield from _http(context)
         if context.replica is not None:
             status, vitals = context.replica.status.cluster(), context.vitals()
@@ -121,6 +123,22 @@ def _certificates(context: Context) -> Metric:
         for setting, end in context.certificates.current.ends.items():
             left.add_metric((setting,), end - time.time())
     return left
+
+
+def _event_loop() -> Iterator[Metric]:
+    measured = stalls()
+    yield _gauge(
+        "cute_event_loop_stall_seconds_max",
+        "CPU time of the longest iteration of the event loop since the start. The node handles no"
+        " request and no heartbeat meanwhile.",
+        measured.longest_s,
+    )
+    yield _counter(
+        "cute_event_loop_stalls",
+        "Iterations of the event loop that took more than 200 ms of CPU time. The warning `event"
+        " loop stalled` names the callback.",
+        measured.count,
+    )
 
 
 def _http(context: Context) -> Iterator[Metric]:

@@ -22,6 +22,9 @@ from .kernel import kernel
 WALL_START_S: Final = 1_800_000_000
 """The wall clock at virtual time 0: 2027-01-15 08:00:00 UTC."""
 
+real_thread_time: Final = time.thread_time
+"""The real CPU clock, which all simulated threads share. Nothing simulated may depend on it."""
+
 _entropy: Final = random.Random(0)
 _seed: Final = random.Random.seed
 _build_class: Final = builtins.__build_class__

@@ -7,7 +7,8 @@ killed process is never resumed and never collected, so not even its `finally` b
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from random import Random
 from typing import Any, Final, NoReturn, TypeVar
@@ -80,6 +81,15 @@ class Process:
         now, least = kernel.scheduler.now, self._time + CLOCK_READ_S
         now = self._time = now if now > least else least  # `max` takes twice as long
         return now
+
+    @contextmanager
+    def taking_no_time(self) -> Iterator[None]:
+        """Undo the block's readings of the clock, so that it leaves no trace in the simulation."""
+        before = self._time
+        try:
+            yield
+        finally:
+            self._time = before
 
     def spawn(self, work: Callable[[], object], *, is_daemon: bool = False) -> Fiber:
         """Start a thread. `work` must not raise."""
