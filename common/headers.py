@@ -8,6 +8,9 @@ last value. One more header, `cute-header-list`, has all pairs in order, as JSON
 
 Nodes and clients that do not know that header store, merge and send it like any other. It counts
 only while the mapping matches it: if such a client has changed a header, the mapping wins.
+
+Any client can write that header, and JSON can spell a lone surrogate, which UTF-8 cannot encode. A
+list that has one does not count either: every name and text that this module returns is encodable.
 """
 
 from __future__ import annotations
@@ -94,8 +97,7 @@ def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
 def _checked(pair: object) -> tuple[str, str | bytes | None]:
     if not isinstance(pair, list | tuple) or len(pair) != 2 or not isinstance(pair[0], str):
         raise TypeError(f"header_list: pairs of a name and a value are wanted, not {pair!r}")
-    # `str.__str__` gives an exact str: the encoders refuse subclasses.
-    name, value = str.__str__(pair[0]), pair[1]
+    name, value = _text(pair[0]), pair[1]
     if isinstance(value, dict) and [*value] == ["b64"]:
         value = base64.b64decode(value["b64"], validate=True)
     if isinstance(value, bytes | bytearray | memoryview):
@@ -104,8 +106,17 @@ def _checked(pair: object) -> tuple[str, str | bytes | None]:
         except UnicodeDecodeError:
             return name, bytes(value)
     if value is None or isinstance(value, str):
-        return name, None if value is None else str.__str__(value)
+        return name, None if value is None else _text(value)
     raise TypeError(f"header_list: {name!r} is text, bytes or None, not {type(value).__name__}")
+
+
+def _text(text: str) -> str:
+    """Return `text` as an exact str: the encoders refuse subclasses. Raises ValueError."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError(f"header_list: {text!r:.100} contains a lone surrogate") from None
+    return str.__str__(text)
 
 
 def _shown(value: str | bytes | None) -> str:

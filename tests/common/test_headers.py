@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cute_logger.common.headers import HEADER_LIST, from_stored, mapping_of, pairs_of, to_stored
+from support import awkward
 
 NAMES = st.sampled_from(["a", "b", "ü", HEADER_LIST]) | st.text(max_size=3)
 VALUES = st.none() | st.text(max_size=4) | st.binary(max_size=4)
@@ -48,3 +49,16 @@ def test_a_list_beside_other_headers_is_one_of_them(headers: dict[str, str]) -> 
 def test_what_is_no_list_of_pairs_is_a_type_error(wrong: object) -> None:
     with pytest.raises(TypeError):
         mapping_of(wrong)
+
+
+@pytest.mark.parametrize("text", awkward.ODD_HEADER_LISTS, ids=range(len(awkward.ODD_HEADER_LISTS)))
+def test_a_forged_list_yields_only_text_that_can_be_encoded(text: str) -> None:
+    pairs = pairs_of(from_stored({"tags": "x", HEADER_LIST: text}))
+    encoded = [each.encode() for pair in pairs for each in pair if isinstance(each, str)]
+    assert b"x" in encoded
+
+
+@pytest.mark.parametrize("pair", [("a", "\ud83d"), ("\ud83d", "a"), ("\ud83d", None)])
+def test_a_lone_surrogate_in_a_pair_is_refused(pair: tuple[str, str | None]) -> None:
+    with pytest.raises(ValueError, match=r"header_list: .* lone surrogate"):
+        mapping_of([pair])
