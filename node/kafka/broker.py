@@ -16,6 +16,7 @@ from ...replication.errors import NoLeader, NotLeader, ReplicationError
 from ..requests.admission.context import Context
 from ..requests.reads.freshness import before_refusing
 from .groups.coordinator import Coordinator
+from .late_requests import LateRequests
 from .partitions import Topics
 from .pipelines import Pipelines
 from .replicated_transactions import ReplicatedTransactions
@@ -55,6 +56,7 @@ class Broker:
         self.topics = Topics(context)
         self.coordinator = Coordinator(context)
         context.has_members = self.coordinator.has_members
+        self.late_requests = LateRequests(context)
         self.pipelines = Pipelines()
         self.transactions = Transactions(context)
         self.wake_ups = WakeUps()

@@ -15,6 +15,7 @@ from ..requests.admission.audit import AUDIT
 from ..requests.names import GROUP_NAME
 from ..requests.problems import Problem
 from .broker import Broker
+from .late_requests import Origin
 from .partitions import NO_ID, unknown_id
 from .protocol.errors import INVALID_GROUP, Refusal
 from .protocol.fields import Values
@@ -36,6 +37,7 @@ class Call:
 
     broker: Broker
     transport: asyncio.Transport
+    origin: Origin
     close: Callable[[str], None]
     """Closes the connection, and logs the reason."""
     client: str

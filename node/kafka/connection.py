@@ -71,6 +71,7 @@ class KafkaConnection(BinaryConnection):
     def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
         super().__init__(broker.context, slot)
         self._broker = broker
+        self._origin = broker.late_requests.open()
         self._secret: str | None = None
         self._software: str | None = None
         self._received = Received()
@@ -216,6 +217,7 @@ class KafkaConnection(BinaryConnection):
         call = self._call = Call(
             self._broker,
             self._transport,
+            self._origin,
             self._end,
             request.client,
             request.version,
@@ -338,6 +340,8 @@ class KafkaConnection(BinaryConnection):
             self._give_back()
         if not self._answers:
             self._slot.rest()
+            if self._origin.is_refused:
+                self._end("it may carry delayed requests of an earlier transaction")
         self._work()
 
     def _give_back(self) -> None:

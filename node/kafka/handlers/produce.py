@@ -21,6 +21,7 @@ from ....storage.batches.kafka import (
 from ...requests.problems import Problem
 from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
+from ..late_requests import Channel
 from ..long_produce import NAMED_MAX
 from ..pipelines import Sent
 from ..protocol.errors import (
@@ -93,6 +94,7 @@ async def _append(
     async def hold() -> None:
         holder, refusal = (batch.producer_id, batch.producer_epoch), None
         try:
+            call.broker.late_requests.check(holder, Channel.RECORDS, call.origin)
             transactions = call.broker.transactions_of(holder)
             await transactions.hold(holder, batch.base_sequence, append, call.timeout_s)
         except Exception as error:
@@ -123,6 +125,7 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
     is_whole = batch.count == 1 and refusal.number == MESSAGE_TOO_LARGE
     try:
         call.broker.context.live_replica().producers.check_name(batch.producer_id, name)
+        call.broker.late_requests.check(holder, Channel.RECORDS, call.origin)
         transactions = call.broker.transactions_of(holder)
         await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
     except (Refusal, Problem, ReplicationError) as instead:

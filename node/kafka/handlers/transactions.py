@@ -18,6 +18,7 @@ from ....replication.state.commands import Part
 from ....replication.types import OffsetCommit
 from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
+from ..late_requests import Channel
 from ..protocol.errors import (
     COORDINATOR_LOAD_IN_PROGRESS,
     GROUP_AUTHORIZATION_FAILED,
@@ -77,6 +78,7 @@ async def init_producer_id(call: Call) -> Values:
         )
         if name is not None:
             broker.transactions.register(holder, fields["transaction_ms"] / 1000)
+            broker.late_requests.note_registered(holder)
     except Exception as error:
         number = _number_of(call, error)
         if name is None and number == NOT_COORDINATOR:  # it has no coordinator to look for
@@ -98,12 +100,14 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
     return group_refusal_of(error, TRANSACTIONAL_ID_AUTHORIZATION_FAILED).number
 
 
-def _holder_of(call: Call) -> Holder:
-    """Return the producer of a request, which must come under the producer's own name."""
+def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
+    """Return the producer of a request, which must come under its own name, and not be late."""
     name, producer_id = call.fields["transactional_id"], call.fields["producer_id"]
     call.caller.check("write", group=name)
     call.broker.context.live_replica().producers.check_name(producer_id, name)
-    return producer_id, call.fields["producer_epoch"]
+    holder = producer_id, call.fields["producer_epoch"]
+    call.broker.late_requests.check(holder, channel, call.origin)
+    return holder
 
 
 async def add_partitions(call: Call) -> Values:
@@ -135,6 +139,7 @@ async def add_offsets(call: Call) -> Values:
         await call.broker.transactions_of(holder).open(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}
+    call.broker.late_requests.expect_offsets(holder, is_due=True)
     if is_librdkafka(call.software):
         call.broker.wake_ups.start(holder, call.close)
     return {}
@@ -146,7 +151,7 @@ async def commit_offsets(call: Call) -> Values:
     holder: Holder | None = None
     refused, committer, commits = NONE, None, list[OffsetCommit]()
     try:
-        holder = _holder_of(call)
+        holder = _holder_of(call, Channel.OFFSETS)
         call.broker.wake_ups.cancel(holder)
         call.check("write", group=fields["group"])
         coordinator.check_leading()
@@ -166,11 +171,15 @@ async def commit_offsets(call: Call) -> Values:
         return {"topics": topics}
     try:
         if commits:
+            # Again: the client may have moved on while this request waited for its group.
+            call.broker.late_requests.check(holder, Channel.OFFSETS, call.origin)
             transactions = call.broker.transactions_of(holder)
             await transactions.hold_offsets(holder, commits, committer, call.timeout_s)
     except Exception as error:
         refused = _number_of(call, error, UNKNOWN_MEMBER_ID)
     await _refuse(call, holder, topics, refused)
+    if refused != NOT_COORDINATOR:  # else the client retries
+        call.broker.late_requests.expect_offsets(holder, is_due=False)
     return {"topics": topics}
 
 
@@ -188,6 +197,7 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
     for number, found in by_error.items():
         parts, refusal = [part for part, _ in found], Refusal(number, "an offset was refused")
         try:
+            call.broker.late_requests.check(holder, Channel.OFFSETS, call.origin)
             transactions = call.broker.transactions_of(holder)
             await transactions.refuse(holder, parts, refusal, call.timeout_s)
             if number == GROUP_AUTHORIZATION_FAILED:
@@ -202,8 +212,11 @@ async def end_transaction(call: Call) -> Values:
     try:
         holder = _holder_of(call)
         transactions = call.broker.transactions_of(holder)
-        end = transactions.commit if call.fields["commits"] else transactions.abort
-        await end(holder, call.timeout_s)
+        if call.fields["commits"]:
+            await transactions.commit(holder, call.timeout_s)
+        else:
+            call.broker.late_requests.note_abort(holder)
+            await transactions.abort(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}
     return {}

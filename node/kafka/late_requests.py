@@ -1,0 +1,138 @@
+"""Refusal of delayed requests that may belong to a producer's earlier transaction.
+
+Kafka's requests name the producer and its epoch, but not the transaction. A client whose request
+times out abandons the connection and retries on a new one, so the first copy can arrive during its
+next transaction. A connection delivers in order, so a late request is always on an abandoned one.
+
+A producer may use one connection for each `Channel`. A request is refused if its connection
+
+- is older than another that the producer has used for the same channel;
+- was open during an abort, which may have left a request unanswered, and is not known to be in use;
+- was open while another node may have led, where this node did not see the producer move on.
+
+The refusal is retriable, changes no transaction, and closes the connection. A client that does
+still use the connection therefore retries on a new one, which is accepted.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from dataclasses import dataclass
+from enum import Enum
+
+from ..requests.admission.context import Context
+from .protocol.errors import NOT_LEADER, Refusal
+from .transactions import PRODUCERS_MAX, Holder
+
+
+class Channel(Enum):
+    """The requests of a transaction that clients send to the same broker role."""
+
+    COORDINATOR = "AddPartitionsToTxn, AddOffsetsToTxn, EndTxn"
+    RECORDS = "Produce"
+    OFFSETS = "TxnOffsetCommit"
+
+
+@dataclass(slots=True)
+class Origin:
+    """The age of a connection."""
+
+    number: int
+    """Position among this node's connections, in the order in which they were opened."""
+    term: int | None
+    """A term up to which only this node has led since the connection was opened, if any."""
+    is_refused: bool = False
+    """Whether the connection is to be closed once its responses are sent."""
+
+
+class _Producer:
+    """The connections of one producer, by `Origin.number`."""
+
+    __slots__ = ("awaits_offsets", "current", "floors", "registered_in")
+
+    def __init__(self, floor: int) -> None:
+        self.current: dict[Channel, int] = {}
+        """The connection in use for each channel."""
+        self.floors = dict.fromkeys(Channel, floor)
+        """For each channel, the newest connection that is refused unless it is in use."""
+        self.registered_in: int | None = None
+        """The term in which this node gave the producer its epoch, if it did."""
+        self.awaits_offsets = False
+        """Whether a TxnOffsetCommit may be in flight."""
+
+    def accepts(self, channel: Channel, number: int) -> bool:
+        # The coordinator's connection is in use, and has delivered all that was sent before an end.
+        in_use = self.current.get(channel), self.current.get(Channel.COORDINATOR)
+        return number in in_use or number > self.floors[channel]
+
+    def use(self, channel: Channel, number: int) -> None:
+        previous = self.current.get(channel)
+        if channel is Channel.COORDINATOR and previous not in (None, number):
+            # Some clients share one connection between channels: it is abandoned for all of them.
+            for each in [each for each, used in self.current.items() if used == previous]:
+                del self.current[each]
+        self.current[channel] = number
+        self.floors[channel] = max(self.floors[channel], number)
+
+
+class LateRequests:
+    """The connections that transactional producers use on this node."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._opened = 0
+        """Number of the newest connection."""
+        self._producers: OrderedDict[Holder, _Producer] = OrderedDict()
+        """Up to PRODUCERS_MAX producers, the least recently active first."""
+        self._forgotten = 0
+        """The highest floor of the producers that were evicted."""
+
+    def open(self) -> Origin:
+        """Return the origin of a new connection."""
+        self._opened += 1
+        return Origin(self._opened, self._led_term())
+
+    def note_registered(self, holder: Holder) -> None:
+        """Note a new epoch, of which no request can be in flight yet."""
+        self._producer(holder).registered_in = self._led_term()
+
+    def expect_offsets(self, holder: Holder, *, is_due: bool) -> None:
+        """Note whether the producer has announced offsets that have no final response yet."""
+        self._producer(holder).awaits_offsets = is_due
+
+    def note_abort(self, holder: Holder) -> None:
+        """Refuse the connections on which a part of the aborted transaction may be in flight."""
+        producer = self._producer(holder)
+        producer.floors[Channel.RECORDS] = producer.floors[Channel.OFFSETS] = self._opened
+        if producer.awaits_offsets:
+            producer.awaits_offsets = False
+            producer.current.pop(Channel.OFFSETS, None)
+
+    def check(self, holder: Holder, channel: Channel, origin: Origin) -> None:
+        """Note a request's connection. Raises Refusal if the request may be a late one."""
+        term = self._led_term()
+        if term is None:
+            return  # a follower refuses the request anyway
+        if origin.term == term - 1:
+            origin.term = term  # re-elected, with no other leader in between
+        producer = self._producer(holder)
+        saw_all = term in (origin.term, producer.registered_in)
+        if not (saw_all and producer.accepts(channel, origin.number)):
+            origin.is_refused = True
+            detail = "the request may belong to an earlier transaction: retry on a new connection"
+            raise Refusal(NOT_LEADER, detail)
+        producer.use(channel, origin.number)
+
+    def _producer(self, holder: Holder) -> _Producer:
+        if holder in self._producers:
+            self._producers.move_to_end(holder)
+        else:
+            self._producers[holder] = _Producer(self._forgotten)
+            if len(self._producers) > PRODUCERS_MAX:
+                _, evicted = self._producers.popitem(last=False)
+                self._forgotten = max(self._forgotten, *evicted.floors.values())
+        return self._producers[holder]
+
+    def _led_term(self) -> int | None:
+        replica = self._context.replica
+        return replica.status.term if replica is not None and replica.status.is_leader else None
