@@ -35,8 +35,8 @@ class Term:
         self._needles = [source.needle(each.exact) for each in self.values if each.rank == TEXT]
         if not len(self._needles) == len(self.values) <= _NEEDLES_MAX:
             self._needles = [b""]
-        elif source.may_be_escaped:
-            self._needles.append(b"\\")
+        else:
+            self._needles += source.escapes
 
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""

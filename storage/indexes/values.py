@@ -3,8 +3,8 @@
 A *source* says where the value is: `key`, `header:NAME`, or `value:` and a JSON pointer (RFC 6901;
 `value:` alone is the whole value). A value's bytes count as JSON if all of them are one JSON text,
 else as msgpack if they are one msgpack object; otherwise the record is not in the index. Nor is one
-that has nothing there, an array or object there, NaN, a document nested deeper than NESTING_MAX or
-larger than DOCUMENT_BYTES_MAX. Nothing that a client can send raises.
+that has nothing there, an array or object there, or NaN. What the other fields hold does not matter
+(`documents.py`), and of duplicate members the last counts. Nothing that a client can send raises.
 
 An *array source* gives a record many values: `header:NAME[]` the elements of a header that is a
 JSON array, and `*` in a pointer every element of the array at that place. What is no array counts
@@ -18,8 +18,8 @@ their size and type; texts (msgpack's binary too) byte by byte. In an index a va
     number              4 │ float64, order-preserving, 8 │ what is missing to the exact integer
     text                5 │ bytes, 00 as 00 ff │ 00 00
 
-and `memcmp` orders these like the values. A text is cut to TEXT_BYTES_MAX: a search that meets a
-cut one compares the record itself.
+and `memcmp` orders these like the values. A text is cut to TEXT_BYTES_MAX, and an integer beyond
+float64's range to infinity: a search that meets a cut value compares the record itself.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ import math
 import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from decimal import Decimal
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -35,15 +36,18 @@ import msgspec
 
 from ...common.headers import HEADER_LIST, from_stored, pairs_of
 from ..batches.record import StoredRecord
+from .documents import scan, spelled_elements
 
-NESTING_MAX: Final = 64
-DOCUMENT_BYTES_MAX: Final = 1 << 20
+DECODED_BYTES_MAX: Final = 1 << 20
+"""Size above which a document is scanned, not decoded whole: that can take 25 times its size."""
 TEXT_BYTES_MAX: Final = 480
 POINTER_PARTS_MAX: Final = 32
 
 NULL, FALSE, TRUE, NUMBER, TEXT = 1, 2, 3, 4, 5
 
 _PLACE = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
+_ODD_LITERAL = re.compile(rb'-?[1-9][0-9]*+|"(?:[^"\\\0-\x1f]|\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})*+"')
+"""An integer or a string in JSON, however long it is and whatever surrogates it spells."""
 _FLOAT = struct.Struct(">d")
 _BITS = struct.Struct(">Q")
 _OFFSET = _BITS.pack
@@ -54,7 +58,7 @@ _END = b"\0\0"
 _BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _EACH = "*"
 _texts_decoder = msgspec.json.Decoder(list[str])
-_elements_decoder = msgspec.json.Decoder(list[msgspec.Raw])
+_array_decoder = msgspec.json.Decoder(list[msgspec.Raw])
 
 
 TermType: TypeAlias = Literal["auto", "text", "json"]
@@ -89,9 +93,11 @@ class Source(NamedTuple):
     is_array: bool = False
 
     @property
-    def may_be_escaped(self) -> bool:
-        """True if a batch may spell a text in other ways too, with a backslash."""
-        return self.is_json or self.is_array
+    def escapes(self) -> tuple[bytes, ...]:
+        """Bytes of which a batch has some if it spells a text in another way than its needle."""
+        if self.is_json:
+            return (b"\\",)
+        return (b"\\", b'"b64"') if self.is_array else ()  # a header list may use base64
 
     def parse(self, term: bytes) -> Value:
         """Parse a search term: as text, or as a JSON scalar if the values are JSON."""
@@ -161,17 +167,26 @@ def _header_elements(name: str, record: StoredRecord) -> Sequence[Value]:
 
 
 def _elements(header: str) -> list[bytes]:
-    """Return a JSON array's texts, and its other scalars as they are spelled; else `header`."""
+    """Return a JSON array's texts, and its other scalars as they are spelled; else `header`.
+
+    An array that is not strictly JSON gives both.
+    """
+    if "[" not in header:
+        return [header.encode()]
     try:
         return [each.encode() for each in _texts_decoder.decode(header)]
     except _BAD_DOCUMENT:
         pass
+    data = header.encode()
     try:
-        spelled = [bytes(each) for each in _elements_decoder.decode(header)]
+        found = spelled_elements(data)
+    except ValueError:
+        return [data]
+    try:
+        _array_decoder.decode(data)
     except _BAD_DOCUMENT:
-        return [header.encode()]
-    scalars = (each for each in spelled if each[:1] not in b"[{")
-    return [parse_literal(each).exact if each[:1] == b'"' else each for each in scalars]
+        found.append(data)
+    return found
 
 
 def _parts(pointer: str) -> list[str]:
@@ -188,13 +203,11 @@ def _parts(pointer: str) -> list[str]:
 
 def _inside(parts: list[str], record: StoredRecord) -> Sequence[Value]:
     data = record.value
-    if not data or len(data) > DOCUMENT_BYTES_MAX:
+    if not data:
         return ()
     try:
-        found = [_document(data)]
-    except _BAD_DOCUMENT:
-        return ()
-    if len(data) > NESTING_MAX and _is_deep(found[0]):
+        found = [_document(data, parts)]
+    except ValueError:
         return ()
     for part in parts:
         found = [child for item in found for child in _children(item, part)]
@@ -216,26 +229,19 @@ def _place(part: str) -> int | None:
     return int(part) if _PLACE.fullmatch(part) else None
 
 
-def _document(data: bytes) -> Any:
-    try:
-        return msgspec.json.decode(data)
-    except _BAD_DOCUMENT:
-        return msgspec.msgpack.decode(data)
+def _document(data: bytes, parts: list[str]) -> Any:
+    """Decode a value, or at least what `parts` can reach. Raises ValueError if it is no document.
 
-
-def _is_deep(document: Any) -> bool:
-    """Tell whether nesting exceeds NESTING_MAX: decoding might then fail on a deeper stack."""
-    level = [document] if type(document) in (dict, list) else []
-    for _ in range(NESTING_MAX):
-        if not level:
-            return False
-        level = [
-            child
-            for each in level
-            for child in (each.values() if type(each) is dict else each)
-            if type(child) in (dict, list)
-        ]
-    return True
+    Where a strict decoder succeeds the scanner finds the same, so the result does not depend on how
+    much of the stack is left for the decoder.
+    """
+    if len(data) <= DECODED_BYTES_MAX:
+        try:
+            return msgspec.json.decode(data) if data[0] < 0x80 else msgspec.msgpack.decode(data)
+        except _BAD_DOCUMENT:
+            if len(data) == 1 and data[0] < 0x80:
+                return data[0]  # not a digit, so an integer in msgpack
+    return scan(data, parts)
 
 
 def value_of(found: Any) -> Value | None:
@@ -249,12 +255,8 @@ def value_of(found: Any) -> Value | None:
         return Value(NULL, 0)
     if kind is bool:
         return Value(TRUE if found else FALSE, 0)
-    if kind is int or kind is float:
-        try:
-            is_number = not math.isnan(float(found))
-        except OverflowError:
-            is_number = False
-        return Value(NUMBER, found) if is_number else None
+    if kind is int or kind is Decimal or (kind is float and not math.isnan(found)):
+        return Value(NUMBER, found)
     return None
 
 
@@ -263,10 +265,11 @@ def text(asked: bytes) -> Value:
 
 
 def parse_literal(asked: bytes) -> Value:
+    """Return the string, finite number, boolean or null that `asked` is in JSON; else its text."""
     try:
         found = value_of(msgspec.json.decode(asked))
     except _BAD_DOCUMENT:
-        found = None
+        found = value_of(scan(asked, ())) if _ODD_LITERAL.fullmatch(asked) else None
     return text(asked) if found is None else found
 
 
@@ -281,7 +284,9 @@ def encode(value: Value) -> bytes:
 
 
 def is_cut(value: Value) -> bool:
-    """Tell whether a text is so long that others may have the same bytes in an index."""
+    """Tell whether a value is so large that others may have the same bytes in an index."""
+    if value.rank == NUMBER:
+        return math.isinf(_nearest(value.exact))
     return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX
 
 
@@ -295,12 +300,19 @@ def escaped(data: bytes) -> bytes:
     return cut[:-1] if cut.endswith(b"\0") else cut
 
 
-def _number(number: int | float) -> bytes:
-    near = float(number) + 0.0  # one zero, not two
+def _nearest(number: int | float | Decimal) -> float:
+    try:
+        return float(number) + 0.0  # one zero, not two
+    except OverflowError:
+        return math.inf if number > 0 else -math.inf
+
+
+def _number(number: int | float | Decimal) -> bytes:
+    near = _nearest(number)
     bits = _BITS.unpack(_FLOAT.pack(near))[0]
     # Flipping all bits of a negative float, and the sign of another, makes the bytes sort like it.
     head = _BITS.pack(bits ^ (2**64 - 1) if bits & _SIGN else bits | _SIGN)
-    rest = int(number) - int(near) if type(number) is int else 0
+    rest = int(number) - int(near) if type(number) is int and math.isfinite(near) else 0
     size = (abs(rest).bit_length() + 7) // 8
     if rest >= 0:
         tail = bytes([_EXACT + size]) + rest.to_bytes(size, "big")

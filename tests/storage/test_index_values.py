@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import json
-from functools import partial
+import math
+from decimal import Decimal
 from itertools import pairwise
 
 import msgpack
@@ -11,8 +12,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cute_logger.common.headers import mapping_of, to_stored
-from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.common.headers import HEADER_LIST, mapping_of, to_stored
+from cute_logger.replication.search.query import Term
+from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
+from cute_logger.storage.indexes import values as values_module
 from cute_logger.storage.indexes.values import (
     FALSE,
     NULL,
@@ -27,6 +30,7 @@ from cute_logger.storage.indexes.values import (
     source_of,
     value_of,
 )
+from support import awkward
 from support.extent import extent
 
 
@@ -136,13 +140,116 @@ def test_what_is_asked_for_is_json_if_it_can_be() -> None:
         assert parse_literal(text) == value
 
 
-@pytest.mark.parametrize("depth", [60, 70, 900, 200_000])
-def test_deep_values_are_not_indexed(depth: int) -> None:
-    find = partial(one, "value:/a")
-    nested = b"[" * depth + b"]" * depth
-    found = find(record(b'{"a": 1, "b": ' + nested + b"}"))
-    assert (found is not None) is (depth < 64)
-    assert find(record(b"\x82\xa1a\x01\xa1b" + b"\x91" * depth + b"\x01")) == found
+ODD_JSON = [
+    *awkward.ODD_JSON,
+    b"[" * 200_000 + b"]" * 200_000,
+    b'"' + b"x" * (2 << 20) + b'"',
+    b"[nan, undefined, +1, .5, 0x1F,]",
+    rb'"\x"',
+]
+ODD_MSGPACK = [*awkward.ODD_MSGPACK, b"\x91" * 200_000 + b"\x01", msgpack.packb(bytes(2 << 20))]
+
+
+@pytest.mark.parametrize("other", ODD_JSON, ids=range(len(ODD_JSON)))
+def test_another_json_field_does_not_hide_a_record(other: bytes) -> None:
+    for shape in b'{"a": {"b": 1, "c": %s}}', awkward.BOM + b'{"c": %s, "a": {"b": 1}}':
+        assert one("value:/a/b", record(shape % other)) == Value(NUMBER, 1)
+    assert one("value:/1", record(b"[%s, 1]" % other)) == Value(NUMBER, 1)
+
+
+@pytest.mark.parametrize("other", ODD_MSGPACK, ids=range(len(ODD_MSGPACK)))
+def test_another_msgpack_field_does_not_hide_a_record(other: bytes) -> None:
+    for value in b"\x82\xa1a\x01\xa1b" + other, b"\x82" + other + other + b"\xa1a\x01":
+        assert one("value:/a", record(value)) == Value(NUMBER, 1)
+
+
+@settings(max_examples=extent(100, 1000))
+@given(awkward.documents())
+def test_fields_are_found_among_awkward_ones(document: awkward.Document) -> None:
+    stored = record(document.data)
+    assert one("value:/id", stored) == value_of(document.id)
+    assert list(source_of("value:/tags/*").values(stored)) == [*map(value_of, document.tags)]
+
+
+@pytest.mark.parametrize(
+    ("field", "found"),
+    [
+        (b"NaN", None),
+        (b"undefined", None),
+        (b"Infinity", Value(NUMBER, math.inf)),
+        (b"-1e999", Value(NUMBER, -math.inf)),
+        (b"9" * 400, Value(NUMBER, 10**400 - 1)),
+        (b"9" * 5_000, Value(NUMBER, Decimal("9" * 5_000))),
+        (rb'"a\ud83d"', Value(TEXT, b"a\xed\xa0\xbd")),
+        (b'"\xff\\ud83d\\ude00\\\\u0041"', Value(TEXT, b"\xff" + "😀\\u0041".encode())),
+        (rb'1, "\u0061": 2, "b": NaN', Value(NUMBER, 2)),
+    ],
+    ids=range(9),
+)
+def test_an_awkward_value_in_the_indexed_field(field: bytes, found: Value | None) -> None:
+    assert one("value:/a", record(b'{"a": %s}' % field)) == found
+
+
+@pytest.mark.parametrize("term", [b"9" * 400, b"-" + b"9" * 5_000, rb'"\ud83d"'], ids=range(3))
+def test_a_term_matches_the_field_that_is_spelled_like_it(term: bytes) -> None:
+    assert one("value:/a", record(b'{"a": %s}' % term)) == parse_literal(term)
+
+
+def test_integers_beyond_float64_share_the_entry_of_infinity() -> None:
+    huge, largest = Value(NUMBER, 10**400), Value(NUMBER, 1.7976931348623157e308)
+    assert encode(largest) < encode(huge) == encode(Value(NUMBER, math.inf))
+    assert encode(Value(NUMBER, -(10**400))) == encode(Value(NUMBER, -math.inf))
+    assert is_cut(huge)
+    assert not is_cut(largest)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [b'{"a": 1', b'{"a": 1} x', b'{"a": 1 "b": 2}', b'{"a": 1, "b": [[]}', b'{"a": 1, "b": "}'],
+)
+def test_a_malformed_document_is_not_indexed(value: bytes) -> None:
+    assert one("value:/a", record(value)) is None
+
+
+NAMES = st.sampled_from(["a", "0", "*", 'ü"'])
+TREES = st.recursive(
+    awkward.scalars, lambda items: st.lists(items, max_size=3) | st.dictionaries(NAMES, items)
+)
+
+
+@settings(max_examples=extent(100, 2000))
+@given(TREES, st.lists(st.lists(NAMES, max_size=3), min_size=4, max_size=8))
+def test_the_scanners_agree_with_the_strict_decoders(
+    tree: object, pointers: list[list[str]]
+) -> None:
+    forms = json.dumps(tree).encode(), json.dumps(tree, indent=1).encode(), msgpack.packb(tree)
+    sources = [source_of("value:" + "".join(f"/{part}" for part in each)) for each in pointers]
+    strict = [source.values(record(form)) for source in sources for form in forms]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(values_module, "DECODED_BYTES_MAX", 1)
+        assert [source.values(record(form)) for source in sources for form in forms] == strict
+
+
+def assert_bytes_do_not_rule_out(value: bytes, key: bytes | None, headers: dict[str, str]) -> None:
+    body = encode_records([Record(value, key, headers)])
+    for on in "key", "header:tags", "header:tags[]", "value:", "value:/id", "value:/tags/*":
+        source, stored = source_of(on), StoredRecord(0, 0, key, value, headers)
+        assert all(Term(source, [each]).may_be_in(body) for each in source.values(stored))
+        assert len(source.entries([stored])) <= len(source.values(stored))
+
+
+@settings(max_examples=extent(100, 1000))
+@given(awkward.values, awkward.keys, awkward.headers)
+def test_the_byte_search_never_rules_out_a_match(
+    value: bytes, key: bytes, headers: dict[str, str]
+) -> None:
+    assert_bytes_do_not_rule_out(value, key, headers)
+
+
+def test_the_byte_search_sees_text_that_a_header_list_spells_in_base64() -> None:
+    headers = {"tags": "x", HEADER_LIST: '[["tags",{"b64":"Z2lmdA=="}],["tags","x"]]'}
+    assert Value(TEXT, b"gift") in source_of("header:tags[]").values(record(b"", **headers))
+    assert_bytes_do_not_rule_out(b"", None, headers)
 
 
 @settings(max_examples=extent(100, 300))
@@ -164,14 +271,16 @@ def test_no_value_raises(value: bytes) -> None:
         ({"tags": "[" * 100_000 + "]" * 100_000}, ["[" * 100_000 + "]" * 100_000]),
         ({"tags[]": '["a"]', "other": "b"}, ['["a"]']),
         (to_stored(mapping_of([("tags", "a"), ("tags", None), ("tags", '["b"]')])), ["a", "b"]),
+        ({"tags": '["a", NaN, x]'}, ["a", "NaN", '["a", NaN, x]']),
+        ({"tags": '["a", "\\ud83d"]'}, ["a", "\ud83d", '["a", "\\ud83d"]']),
     ],
-    ids=range(8),
+    ids=range(10),
 )
 def test_a_header_gives_the_elements_of_its_array(
     headers: dict[str, str], found: list[str]
 ) -> None:
     values = source_of("header:tags[]").values(record(b"", None, **headers))
-    assert list(values) == [Value(TEXT, each.encode()) for each in found]
+    assert list(values) == [Value(TEXT, each.encode(errors="surrogatepass")) for each in found]
 
 
 @pytest.mark.parametrize(

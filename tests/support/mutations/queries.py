@@ -53,9 +53,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(values, "_elements", lambda header: original(header)[:1])
 
 
-@mutation("a text is spelled in one way only", "Source.may_be_escaped", DECISIONS)
+@mutation("a text is spelled in one way only", "Source.escapes", DECISIONS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(values.Source, "may_be_escaped", False)
+    patch.setattr(values.Source, "escapes", ())
 
 
 @mutation("the first entry above the tree is passed over", "_Term.seek", DECISIONS)

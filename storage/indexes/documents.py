@@ -1,0 +1,239 @@
+"""Tolerant scanners for the JSON and msgpack documents that a strict decoder rejects.
+
+One field must not hide the others from an index, so a scanner decodes only the members that a
+pointer can reach. Of all others it finds the end and nothing else: they may hold any bare word
+(`NaN`), any bytes in a string, and any depth of nesting. Time is linear in the document's size, and
+what is skipped takes neither memory nor stack.
+
+Strings come back as bytes. Invalid UTF-8 stays as it is, and an escaped lone surrogate becomes the
+three bytes that UTF-8 would give it.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Sequence
+from decimal import Decimal
+from typing import Any, Final
+
+import msgspec
+
+OPAQUE: Final = object()
+"""An item that was skipped, or that has no value for an index."""
+
+_BOM: Final = b"\xef\xbb\xbf"
+_STRING: Final = rb'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
+_SPACE: Final = rb"[ \t\r\n]*+"
+_token = re.compile(_SPACE + rb"(%s|[^ \t\r\n\"\[\]{},:]++|[\[\]{},:])" % _STRING, re.DOTALL).match
+_brackets = re.compile(
+    rb'[^"\[\]{}]*+(?:%s[^"\[\]{}]*+)*+(?:([\[{]++)|([\]}]++))' % _STRING, re.DOTALL
+).match
+_number = re.compile(rb"-?(?:0|[1-9][0-9]*+)((?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)").fullmatch
+_ESCAPES: Final = re.compile(rb'(?:\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})++')
+_WORDS: Final = {
+    b"null": None,
+    b"true": True,
+    b"false": False,
+    b"NaN": float("nan"),
+    b"Infinity": float("inf"),
+    b"-Infinity": float("-inf"),
+}
+_INT_DIGITS_MAX: Final = 640
+"""Digits up to which `int` parses a text however Python is configured; `Decimal` has no limit."""
+
+
+def scan(data: bytes, parts: Sequence[str]) -> Any:
+    """Return a document, with at least what the parts of a JSON pointer can reach in it.
+
+    Raises ValueError unless all of `data` is one JSON text or one msgpack object.
+    """
+    is_json = data[:1] < b"\x80" or data.startswith(_BOM)
+    return (_Json if is_json else _Msgpack)(data, parts).document()
+
+
+def spelled_elements(data: bytes) -> list[bytes]:
+    """Return a JSON array's strings, and its other scalars as they are spelled. ValueError."""
+    found = _Spelled(data, ["*"]).document()
+    if not isinstance(found, list):
+        raise ValueError("expected a JSON array")
+    return [each for each in found if each is not OPAQUE]
+
+
+class _Scanner:
+    def __init__(self, data: bytes, parts: Sequence[str]) -> None:
+        self._data = data
+        self._at = 0
+        self._depth_max = len(parts)
+        self._names = {part.encode(): part for part in parts}
+        self._enters_arrays = any(part == "*" or part.isdigit() for part in parts)
+
+
+class _Json(_Scanner):
+    def document(self) -> Any:
+        self._at = len(_BOM) if self._data.startswith(_BOM) else 0
+        found = self._item(self._next(), 0)
+        if self._data[self._at :].strip(b" \t\r\n"):
+            raise ValueError("trailing bytes after the JSON text")
+        return found
+
+    def _next(self) -> bytes:
+        match = _token(self._data, self._at)
+        if match is None:
+            raise ValueError("truncated JSON")
+        self._at = match.end()
+        return match[1]
+
+    def _item(self, token: bytes, depth: int) -> Any:
+        """Return the item that begins with `token`, and move to its end."""
+        if depth < self._depth_max:
+            if token == b"{":
+                return self._object(depth + 1)
+            if token == b"[" and self._enters_arrays:
+                return self._array(depth + 1)
+        self._skip(token)
+        return _unescaped(token) if token.startswith(b'"') else self._word(token)
+
+    def _object(self, depth: int) -> dict[str, Any]:
+        members = {}
+        token = self._next()
+        while token != b"}":
+            if not token.startswith(b'"') or self._next() != b":":
+                raise ValueError("expected a member's name and a colon")
+            name = self._names.get(_unescaped(token))
+            if name is None:
+                self._skip(self._next())
+            else:
+                members[name] = self._item(self._next(), depth)
+            token = self._after_item(b"}")
+        return members
+
+    def _array(self, depth: int) -> list[Any]:
+        elements = []
+        token = self._next()
+        while token != b"]":
+            elements.append(self._item(token, depth))
+            token = self._after_item(b"]")
+        return elements
+
+    def _after_item(self, closer: bytes) -> bytes:
+        """Return the first token of the next item, or `closer`."""
+        token = self._next()
+        if token not in (b",", closer):
+            raise ValueError("expected a comma")
+        return self._next() if token == b"," else token
+
+    def _skip(self, token: bytes) -> None:
+        """Move to the end of the item that begins with `token`."""
+        if token in (b"]", b"}", b",", b":"):
+            raise ValueError("expected a JSON value")
+        data, at, unclosed = self._data, self._at, int(token in (b"[", b"{"))
+        while unclosed > 0:
+            match = _brackets(data, at)
+            if match is None:
+                raise ValueError("truncated JSON")
+            at = match.end()
+            unclosed += len(match[1]) if match[1] else -len(match[2])
+        self._at = at + unclosed  # the last run of brackets may also close outer items
+
+    def _word(self, token: bytes) -> Any:
+        match = _number(token)
+        if match is None:
+            return _WORDS.get(token, OPAQUE)
+        if match[1]:
+            return float(token)
+        return int(token) if len(token) <= _INT_DIGITS_MAX else Decimal(token.decode())
+
+
+class _Spelled(_Json):
+    def _word(self, token: bytes) -> Any:
+        return token if token in _WORDS or _number(token) else OPAQUE
+
+
+def _unescaped(string: bytes) -> bytes:
+    """Return the bytes of a quoted JSON string; an unknown escape stays as it is."""
+    return _ESCAPES.sub(_decoded, string[1:-1]) if b"\\" in string else string[1:-1]
+
+
+def _decoded(escapes: re.Match[bytes]) -> bytes:
+    text: str = json.loads(f'"{escapes[0].decode()}"')
+    return text.encode(errors="surrogatepass")
+
+
+_SCALAR, _TEXT, _EXTENSION, _ARRAY, _MAP = range(5)
+_FORMATS: Final[dict[int, tuple[int, int, int]]] = {
+    **dict.fromkeys((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)), (_SCALAR, 0, 0)),
+    **{0x80 + n: (_MAP, 0, n) for n in range(16)},
+    **{0x90 + n: (_ARRAY, 0, n) for n in range(16)},
+    **{0xA0 + n: (_TEXT, 0, n) for n in range(32)},
+    **{0xC4 + n: (_SCALAR, 1 << n, 0) for n in range(3)},  # bin
+    **{0xC7 + n: (_EXTENSION, 1 << n, 1) for n in range(3)},
+    **{0xCA + n: (_SCALAR, 0, 4 << n) for n in range(2)},  # float
+    **{0xCC + n: (_SCALAR, 0, 1 << n % 4) for n in range(8)},  # uint, int
+    **{0xD4 + n: (_EXTENSION, 0, 1 + (1 << n)) for n in range(5)},
+    **{0xD9 + n: (_TEXT, 1 << n, 0) for n in range(3)},
+    **{0xDC + n: (_ARRAY, 2 << n, 0) for n in range(2)},
+    **{0xDE + n: (_MAP, 2 << n, 0) for n in range(2)},
+}
+"""Kind, width of the length field, and a length to add to that, by an item's first byte."""
+
+
+class _Msgpack(_Scanner):
+    def document(self) -> Any:
+        found = self._item(0)
+        if self._at != len(self._data):
+            raise ValueError("trailing bytes after the msgpack object")
+        return found
+
+    def _next(self) -> tuple[int, int]:
+        """Pass a container's head or a whole other item; return its kind and its length."""
+        data, at = self._data, self._at
+        try:
+            kind, width, length = _FORMATS[data[at]]
+        except LookupError:
+            raise ValueError("invalid or truncated msgpack") from None
+        if width:
+            length += int.from_bytes(data[at + 1 : at + 1 + width])
+        end = at + 1 + width
+        if end + length > len(data):
+            raise ValueError("truncated msgpack")
+        self._at = end if kind >= _ARRAY else end + length
+        return kind, length
+
+    def _item(self, depth: int) -> Any:
+        start = self._at
+        kind, length = self._next()
+        if kind == _TEXT:
+            return self._data[self._at - length : self._at]
+        if kind == _SCALAR:
+            return msgspec.msgpack.decode(self._data[start : self._at])
+        if depth < self._depth_max:
+            if kind == _MAP:
+                return self._map(length, depth + 1)
+            if kind == _ARRAY and self._enters_arrays:
+                return [self._item(depth + 1) for _ in range(length)]
+        self._skip(kind, length)
+        return OPAQUE
+
+    def _map(self, count: int, depth: int) -> dict[str, Any]:
+        members = {}
+        for _ in range(count):
+            kind, length = self._next()
+            self._skip(kind, length)
+            name = self._data[self._at - length : self._at] if kind == _TEXT else None
+            if name in self._names:
+                members[self._names[name]] = self._item(depth)
+            else:
+                self._skip(*self._next())
+        return members
+
+    def _skip(self, kind: int, length: int) -> None:
+        """Move to the end of the item for which `_next` has returned `kind` and `length`."""
+        left = 0
+        while True:
+            if kind >= _ARRAY:
+                left += 2 * length if kind == _MAP else length
+            if not left:
+                return
+            left -= 1
+            kind, length = self._next()
