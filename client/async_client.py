@@ -10,13 +10,14 @@ from datetime import datetime
 from functools import lru_cache
 from os import PathLike, getpid
 from socket import gethostname
-from typing import Any
+from typing import Any, get_args
 
 from ..common.moments import moment_ms, parse_place
 from .answers.conditions import Condition
 from .answers.groups import Lease
 from .answers.streams import Page, Receipt, producer_from, receipt_from
 from .arguments import (
+    checked_choice,
     checked_compression,
     checked_count,
     checked_group,
@@ -336,13 +337,18 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         attempts: int | None = None,
         dead_letters: str | None = None,
         ttl: float = 30.0,
+        on_gap: OnGap = "skip",
     ) -> Worker:
         """Return a worker that shares `stream` with the other workers of `group`; see `Worker`.
 
         Use it in a `with` block. After `attempts` failed attempts a record goes to the stream
         `dead_letters`, with the error in its headers; without these two it is retried for ever. If
         this worker is silent for `ttl` seconds, other workers get its records.
+
+        If retention, a trim or compaction removes unfinished jobs, one worker of the group logs a
+        warning. If its `on_gap` is "raise", its loop also raises Gap.
         """
+        checked_choice("on_gap", on_gap, get_args(OnGap))
         options: dict[str, object] = {
             "member": f"{gethostname()} {getpid()}",
             "ttl_ms": int(checked_timeout(ttl) * 1000),
@@ -354,7 +360,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
             options["dead_letters"] = checked_stream(dead_letters)
         place = ("groups", checked_group(group), "streams", checked_stream(stream), "jobs")
         exchange = Exchange(self._caller, wire.path_of("v1", *place), options, self._timeout)
-        return Worker(self, exchange, group, stream, ttl, attempts)
+        return Worker(self, exchange, group, stream, ttl, attempts, raises_gaps=on_gap == "raise")
 
 
 async def _packed(records: Sequence[Record], compression: str | None) -> Packed:

@@ -242,6 +242,7 @@ class Gap(OffsetTrimmed):
     """The records in `[start, end)` were removed before the tail reached them.
 
     In the one order these are Raft indexes, and `facts["gaps"]` has a `LogGap` for each stream.
+    From a worker they bound the removed jobs, and `facts` has their `count` and `reason`.
     """
 
     def __init__(

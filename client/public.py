@@ -1,5 +1,6 @@
 """The names that `cute_logger` and `cute_logger.client` export."""
 
+from ..common.removed_jobs import RemovedJobs
 from .answers.cluster import ClusterInfo, LimitInfo, NodeInfo
 from .answers.conditions import NoMatch, NoMatchAny, Unchanged
 from .answers.groups import (
@@ -121,6 +122,7 @@ __all__ = [
     "Record",
     "RecordTooLarge",
     "Refused",
+    "RemovedJobs",
     "SearchPage",
     "SessionLost",
     "ShuttingDown",

@@ -12,6 +12,7 @@ from typing import Any
 
 import msgspec
 
+from ..common.removed_jobs import RemovedJobs
 from ..storage.numbers import Number
 from .limits import LimitUse
 
@@ -128,3 +129,5 @@ class ClusterStatus:
     """Ids of the clusters that this one has replaced by forced recovery, and fences."""
     other_clusters: dict[str, str] = field(default_factory=dict)
     """Members and former members that now call as nodes of another cluster, each with its id."""
+    removed_jobs: list[RemovedJobs] = field(default_factory=list)
+    """Unfinished jobs that the answering node saw removed within the last hour."""

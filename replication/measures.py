@@ -144,3 +144,5 @@ class Vitals:
     """Largest lag of any group in any stream, in records."""
     jobs: JobCounts
     """Unfinished jobs of all groups, by state."""
+    removed_jobs: dict[str, int]
+    """Number of jobs whose records were removed before they were done, by reason."""

@@ -46,6 +46,7 @@ from .engine.recovery import recover
 from .errors import ReplicationError
 from .measures import Measures
 from .peers.peers import Peers
+from .runtime import clock
 from .runtime.runtime import AsyncioRuntime
 
 
@@ -101,6 +102,8 @@ class Replica:
             if not self._engine.stopped:
                 no_room = self._engine.background.compactor.no_room()
                 self._alarms.look(self.status.cluster(), no_room)
+                removed = self._engine.machine.groups.jobs.removed
+                removed.flush(clock.now(), is_leader=self.status.is_leader)
             asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _open(self) -> None:

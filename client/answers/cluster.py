@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from msgspec import NODEFAULT
 
+from ...common.removed_jobs import RemovedJobs
 from .decoding import Decoder, field_of, list_of, typed
 
 
@@ -112,6 +113,8 @@ class ClusterInfo:
     """Ids of the clusters that this one has replaced by forced recovery, and fences."""
     other_clusters: dict[str, str] = field(default_factory=dict)
     """Members and former members that now call as nodes of another cluster, each with its id."""
+    removed_jobs: list[RemovedJobs] = field(default_factory=list)
+    """Unfinished jobs that the answering node saw removed within the last hour."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh

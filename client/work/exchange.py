@@ -11,6 +11,7 @@ from typing import Any
 import msgpack  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
+from ...common.removed_jobs import RemovedJobs
 from ..answers.decoding import checked
 from ..errors import ClientUnusable
 from ..protocol import wire
@@ -44,6 +45,8 @@ class Taken:
     """Offsets of jobs that other workers got, because this one held them too long."""
     suspects: list[int]
     """Offsets of jobs with which a worker once fell silent: report `begun` before starting one."""
+    removed: list[RemovedJobs]
+    """Jobs of the group whose records were removed before they were done."""
 
 
 class _LeasedJob(msgspec.Struct):
@@ -56,6 +59,7 @@ class _Answer(msgspec.Struct):
     jobs: list[_LeasedJob]
     lost: list[int]
     suspects: list[int] | None = None
+    removed: list[RemovedJobs] = []
 
 
 class Exchange:
@@ -107,7 +111,7 @@ class Exchange:
         answer = checked(_Answer, shape)
         self.knows_ahead = answer.suspects is not None
         jobs = [(job.attempt, wire.record_from(job.record)) for job in answer.jobs]
-        return Taken(answer.lease or 0, jobs, answer.lost, answer.suspects or [])
+        return Taken(answer.lease or 0, jobs, answer.lost, answer.suspects or [], answer.removed)
 
     async def pause(self, seconds: float) -> None:
         """Wait. Raises ClientUnusable as soon as the client is closed."""

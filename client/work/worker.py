@@ -7,13 +7,15 @@ import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from time import monotonic
 from types import TracebackType
 from typing import Self, TypeVar
 
+from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
 from ..answers.groups import TxAppend, TxJob, TxReceipt
 from ..calls.groups import GroupCalls
-from ..errors import ClientUnusable, CuteError
+from ..errors import ClientUnusable, CuteError, Gap
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
 from .exchange import Exchange, Said, Taken
@@ -31,6 +33,8 @@ IDLE_S = 1.0
 """Time after which prefetched jobs that no loop has taken are given back."""
 LEAVING_S = 10.0
 """Time limit of the last report, when the block is left."""
+GAPS_MAX = 100
+"""Most gaps that wait for a loop to raise them; older ones are only logged."""
 
 T = TypeVar("T")
 
@@ -45,7 +49,8 @@ class Worker:
     ClientUnusable, and is done again.
 
     The loop raises LeaseLost while a consumer of the group holds the stream's lease, UnknownStream
-    (also for the stream of dead letters), and every other refusal that is not retryable.
+    (also for the stream of dead letters), and every other refusal that is not retryable. With
+    `on_gap="raise"` it raises Gap when unfinished jobs were removed; the worker remains usable.
     """
 
     def __init__(
@@ -56,6 +61,8 @@ class Worker:
         stream: str,
         ttl_s: float,
         attempts: int | None = None,
+        *,
+        raises_gaps: bool = False,
     ) -> None:
         self._log = log
         self._exchange = exchange
@@ -64,6 +71,8 @@ class Worker:
         self._ttl_s = ttl_s
         self._attempts = attempts
         """Number of attempts after which a record becomes a dead letter."""
+        self._raises_gaps = raises_gaps
+        self._gaps: deque[Gap] = deque(maxlen=GAPS_MAX)
         self._ready: deque[Job] = deque()
         self._held: dict[Job, None] = {}
         """All jobs whose outcome has not been reported."""
@@ -156,13 +165,16 @@ class Worker:
     # ---- any thread
 
     def take(self) -> Job | None:
-        """Return a job if one is ready, else None. Raises the failure that ended the worker."""
+        """Return a job if one is ready, else None. Raises Gap, or the worker's fatal error."""
         if self.is_stopped:
             return None
         if self._running is None:
             raise ClientUnusable("a worker works in its block: with log.work(…) as jobs")
         if self._running.done():
             self._running.result()
+        if self._gaps:
+            with suppress(IndexError):  # another thread has raised it
+                raise self._gaps.popleft()
         with suppress(IndexError):
             while True:
                 job = self._ready.popleft()
@@ -211,7 +223,7 @@ class Worker:
             self._wanted.set()
 
     async def fetch(self) -> bool:
-        """Wait until a job is ready; return False once the worker is stopped."""
+        """Wait until a job or a gap is ready; return False once the worker is stopped."""
         if self._may_be_more:
             self._may_be_more = False
             self._ahead = min(2 * self._ahead, AHEAD_MAX)
@@ -221,7 +233,7 @@ class Worker:
         self._wanted.set()
         self._suspects.look()
         try:
-            while not (self._ready or self.is_stopped or running.done()):
+            while not (self._ready or self._gaps or self.is_stopped or running.done()):
                 self._arrived.clear()
                 await self._arrived.wait()
         finally:
@@ -372,7 +384,17 @@ class Worker:
                 job.ends_at = ends_at
         if taken.lost:
             _log.warning("other workers got jobs of this one", extra={"offsets": taken.lost})
+        for removed in taken.removed:
+            self._report_removed(removed)
         return taken
+
+    def _report_removed(self, removed: RemovedJobs) -> None:
+        facts = asdict(removed)
+        _log.warning("%s", removed, extra=facts)
+        # As for a consumer, records from before the group existed are no gap.
+        if self._raises_gaps and removed.reason != BEFORE_FIRST_WORKER:
+            self._gaps.append(Gap(removed.start, removed.end, facts=facts, detail=str(removed)))
+            self._arrived.set()
 
     def _kept(self) -> list[Job]:
         """Return the jobs to renew. Forget expired ones that a loop took and never began."""

@@ -146,6 +146,13 @@ groups:
           summary: "A consumer group is {{ $value | humanize }} records behind, and has fallen back further for hours."
           runbook: docs/runbooks/group-lag.md
 
+      - alert: CuteJobsRemoved
+        expr: max(increase(cute_jobs_removed_total{job="cute", reason="trimmed"}[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Retention or a trim removed jobs that were not done. `cute doctor` names the group and the offsets."
+          runbook: docs/runbooks/group-lag.md
+
       - alert: CuteLimitNear
         expr: max by (limit) (cute_limit_used{job="cute"} / cute_limit{job="cute"}) >= 0.8
         for: 1m

@@ -89,6 +89,8 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
     for each in streams:
         if each.jobs is not None:
             told = f"{each.stream}: {_in_words(each.jobs)}; {each.lag:,} behind"
+            if each.offset is not None and each.offset < each.log_start_offset:
+                told += f"; unfinished jobs below offset {each.log_start_offset} were removed"
             print(told, file=sys.stderr)
 
 

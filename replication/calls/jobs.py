@@ -18,6 +18,7 @@ from typing import Any, cast
 from xxhash import xxh3_64_intdigest
 
 from ...common.moments import due_header, due_ms
+from ...common.removed_jobs import COMPACTED, RemovedJobs
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..engine.clocks import Clocks
@@ -137,8 +138,26 @@ class Jobs:
         own = (each for each in sorted(set(leased.offsets)) if queue.has(leased.lease, each))
         return {offset: queue.open[offset].attempts for offset in own}
 
+    def note_missing(self, group: str, stream: str, offsets: Sequence[int]) -> None:
+        """Report the jobs at the ascending `offsets`, whose records were not found, as compacted.
+
+        Offsets below the log start are left out: apply reports those as trimmed.
+        """
+        offsets = offsets[bisect_left(offsets, self._reads.find(stream).log_start_offset) :]
+        if offsets:
+            removed = RemovedJobs(
+                group, stream, COMPACTED, offsets[0], offsets[-1] + 1, len(offsets)
+            )
+            self._machine.groups.jobs.removed.to_both(removed)
+
+    def take_removed(self, group: str, stream: str) -> list[RemovedJobs]:
+        """Return the removals that no worker of the group has been sent; each is returned once."""
+        return self._machine.groups.jobs.removed.take_for_workers(group, stream)
+
     async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
         """Note a worker's report, and hand it the jobs it wants, waiting up to `wait_s` for one.
+
+        Does not wait while `take_removed` has something to return.
 
         Raises UnknownStream; LeaseLost while a consumer holds the lease; NotReady while a member
         runs an older build; and what `Writes` raises.
@@ -155,13 +174,16 @@ class Jobs:
                 await self.catch_up(timeout_s)
                 stream = self._reads.find(work.stream)
                 is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
+                # Apply closes and reports trimmed jobs at the group's next command.
+                has_report = has_report or self._has_trimmed_jobs(work, stream)
                 if is_free or has_report:
                     taken = await self._propose(dispatcher, work, timeout_s)
                     lost += taken.lost
                     if taken.jobs or not work.take:
                         return dataclasses.replace(taken, lost=lost)
                 left_s = deadline - asyncio.get_running_loop().time()
-                if left_s <= 0:
+                reports = self._machine.groups.jobs.removed
+                if left_s <= 0 or reports.has_for_workers(work.group, work.stream):
                     return self._nothing(work, lost)
                 if is_free or has_report:  # look again: something may have come meanwhile
                     work, has_report = without_report(work), False
@@ -212,6 +234,10 @@ class Jobs:
 
     def _queue(self, work: JobsWork) -> JobQueue | None:
         return self._machine.groups.jobs.find(work.group, work.stream)
+
+    def _has_trimmed_jobs(self, work: JobsWork, stream: Stream) -> bool:
+        queue = self._queue(work)
+        return queue is not None and queue.done_to < stream.log_start_offset
 
     async def _propose(
         self, dispatcher: _Dispatcher, work: JobsWork, timeout_s: float
@@ -300,9 +326,24 @@ class Jobs:
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )
-        self._writes.submit(command, 16 * len(records), partial(_offered, dispatcher, command))
+        applied = partial(self._offered, dispatcher, stream, command)
+        self._writes.submit(command, 16 * len(records), applied)
         dispatcher.offered += len(records)
         dispatcher.offered_to = end
+
+    def _offered(
+        self, dispatcher: _Dispatcher, stream: Stream, offer: OfferJobs, outcome: Any
+    ) -> None:
+        """Take note of an offer's outcome: a refusal, or the offset to which the group has read."""
+        dispatcher.offered -= len(offer.records)
+        is_whole = isinstance(outcome, int) and outcome >= offer.end
+        if not is_whole or offer.end == dispatcher.offered_to:
+            dispatcher.offered_to = 0  # the next offer begins at the group's applied position
+        if isinstance(outcome, int):
+            passed = range(max(offer.start, stream.log_start_offset), min(offer.end, outcome))
+            if (removed := _holes(offer, passed)) is not None:
+                self._machine.groups.jobs.removed.to_both(removed)
+                self._machine.changed.add(jobs_name(offer.group, offer.stream))
 
     def _look_into(
         self, batches: Sequence[Batch], start: int, count: int
@@ -342,7 +383,14 @@ def key_digest(key: bytes | None) -> int:
     return 0 if key is None else xxh3_64_intdigest(key) >> 1 or 1
 
 
-def _offered(dispatcher: _Dispatcher, offer: OfferJobs, outcome: Any) -> None:
-    dispatcher.offered -= len(offer.records)
-    if not isinstance(outcome, int) or outcome < offer.end or offer.end == dispatcher.offered_to:
-        dispatcher.offered_to = 0  # the next offer begins at the group's applied position
+def _holes(offer: OfferJobs, passed: range) -> RemovedJobs | None:
+    """Return the offsets in `passed` for which the offer has no record: compaction removed them."""
+    if len(offer.records) == offer.end - offer.start:
+        return None
+    kept = {offset for offset, _, _ in offer.records if offset in passed}
+    if len(kept) == len(passed):
+        return None
+    first = next(offset for offset in passed if offset not in kept)
+    last = next(offset for offset in reversed(passed) if offset not in kept)
+    count = len(passed) - len(kept)
+    return RemovedJobs(offer.group, offer.stream, COMPACTED, first, last + 1, count)

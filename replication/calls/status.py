@@ -153,6 +153,7 @@ class Status:
             fenced_by=self.fenced_by,
             replaces=[each.old_cluster_id for each in self._core.members.newest.successions],
             other_clusters=self._peers.other_clusters.by_node(),
+            removed_jobs=[*self._engine.machine.groups.jobs.removed.recent.values()],
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
@@ -228,6 +229,7 @@ class Status:
             len(machine.groups),
             machine.groups.lag_max(machine.streams, now),
             machine.groups.jobs.counts(now),
+            machine.groups.jobs.removed.totals,
         )
 
     def damaged(self, count_max: int) -> list[DamagedPlace]:

@@ -24,6 +24,7 @@ from collections.abc import Mapping
 
 import msgspec
 
+from ...common.removed_jobs import BEFORE_FIRST_WORKER, TRIMMED, RemovedJobs
 from ...storage.numbers import NUMBER_MAX, Number
 from ..errors import (
     BeyondHighWatermark,
@@ -245,9 +246,28 @@ class GroupTable:
         if position.lease is not None and self.left_ms(position.lease):
             return self._lost(position.lease)
         start = stream.log_start_offset if position.offset is None else position.offset
+        is_new = self.jobs.find(group, stream.name) is None
         queue = self.jobs.begin(group, stream.name, start)
+        reports = self.jobs.removed
+        if position.offset is None and start:
+            reports.to_both(RemovedJobs(group, stream.name, BEFORE_FIRST_WORKER, 0, start, start))
+        if (trimmed := queue.unfinished(0, stream.log_start_offset)) is not None:
+            removed = RemovedJobs(group, stream.name, TRIMMED, *trimmed)
+            reports.to_workers(removed)
+            if is_new:  # otherwise `note_trim` has reported it
+                reports.to_operator(removed)
         queue.refresh(self.time_ms, stream.log_start_offset)
         return queue
+
+    def note_trim(self, stream: Stream, before: int) -> list[str]:
+        """Report the jobs that a trim is about to remove, and return the groups that lose any."""
+        groups = []
+        for group in self.position_table.groups_in(stream.name):
+            queue = self.jobs.find(group, stream.name)
+            if queue is not None and (trimmed := queue.unfinished(stream.log_start_offset, before)):
+                self.jobs.removed.to_operator(RemovedJobs(group, stream.name, TRIMMED, *trimmed))
+                groups.append(group)
+        return groups
 
     def worked(self, group: str, stream: str, queue: JobQueue, timestamp: int) -> None:
         """Set the group's offset to the queue's first open job."""

@@ -26,7 +26,7 @@ from .commands import (
     DropIndex,
     TrimStream,
 )
-from .group_work import GroupWork
+from .group_work import GroupWork, jobs_name
 from .index_definitions import INDEXES_MAX, IndexDefinition, refusal_to_replace
 from .order.removals import Removals
 from .recent import Recent
@@ -143,6 +143,8 @@ class StreamWork(GroupWork):
         if command.before > stream.log_start_offset:
             if self.feature_level >= 6:
                 self.removals.note_trim(stream, command.before, index)
+            for group in self.groups.note_trim(stream, command.before):
+                self.changed.add(jobs_name(group, stream.name))
             stream.log_start_offset = command.before
             self._drop(stream, keeps_newest=self.feature_level < 2)
             self._trim_files(stream)

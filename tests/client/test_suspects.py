@@ -92,7 +92,7 @@ class Process:
             for offset, attempt in taken.jobs
             if offset not in self.cluster.dead
         ]
-        return Taken(taken.lease or 0, jobs, taken.lost, taken.suspects or [])
+        return Taken(taken.lease or 0, jobs, taken.lost, taken.suspects or [], [])
 
     async def some_time(self) -> None:
         for _ in range(self.cluster.rng.randrange(4)):

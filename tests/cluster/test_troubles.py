@@ -178,6 +178,20 @@ async def test_a_group_falls_behind(ward: Ward) -> None:
     )
 
 
+async def test_a_trim_removes_unfinished_jobs(ward: Ward) -> None:
+    async with ward.client() as client:
+        await client.create_stream("mails")
+        await client.produce("mails", ["x"] * 3)
+        async with client.work("mails", group="mailers") as jobs, await anext(jobs):
+            pass
+        before = await scrape(ward)
+        await client.trim("mails", 3)
+        after = await scraped(ward, "cute_jobs_removed_total", bool)
+        await client.delete_stream("mails")
+        assert not (await client.cluster()).removed_jobs
+    check_raised(ward.folder, {"CuteJobsRemoved"}, before, after)
+
+
 async def test_a_limit_is_near(ward: Ward) -> None:
     before = await scrape(ward)
     async with ward.client() as client:

@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final, TypeAlias
 
 from ....client.answers.cluster import ClusterInfo, NodeInfo
+from ....common.removed_jobs import TRIMMED
 from ....common.units import about_duration, about_size
 from .quorum import majority_of, spare_count, voters_of
 
@@ -81,6 +82,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_certificates(survey),
         *_backups(info),
         *_limits(info),
+        *_removed_jobs(info),
         *_of_nodes(info),
     ]
 
@@ -119,6 +121,12 @@ def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
 def _limits(info: ClusterInfo) -> Iterator[Finding]:
     for limit in info.limits:
         yield Finding(f"limit_{limit.name}", limit.detail, "limits")
+
+
+def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
+    for removed in info.removed_jobs:
+        if removed.reason == TRIMMED:
+            yield Finding("jobs_removed", str(removed), "group-lag")
 
 
 def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:

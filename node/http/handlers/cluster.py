@@ -55,9 +55,15 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
     """Describe the cluster, as this node sees it."""
     status = request.context.live_replica().status.cluster()
     seen = [each for each in status.limits if _may_see(request.caller, each)]
+    removed = [
+        each
+        for each in status.removed_jobs
+        if request.caller.may("read", stream=each.stream, group=each.group)
+    ]
     certificates = request.context.certificates
     fault = certificates.files_fault if certificates is not None else ""
-    return answer(request, replace(status, limits=seen, certificate_fault=fault or None))
+    status = replace(status, limits=seen, removed_jobs=removed, certificate_fault=fault or None)
+    return answer(request, status)
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:

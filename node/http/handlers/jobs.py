@@ -11,6 +11,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from ....common.removed_jobs import RemovedJobs
 from ....replication.errors import UnknownGroup
 from ....replication.open_jobs import JobInfo
 from ....replication.types import JobsWork, LeasedJobs, ReturnedJobs
@@ -111,6 +112,9 @@ class Jobs(msgspec.Struct, Generic[R]):
     suspects: list[int] | UnsetType = UNSET
     """Offsets of the jobs whose previous worker fell silent. Missing while a member runs an older
     build, which does not know `ahead` and `begun`."""
+    removed: list[RemovedJobs] | UnsetType = UNSET
+    """Jobs whose records were removed before they were done; missing if there are none. Only one
+    worker of the group gets each report."""
 
 
 class OpenJobs(msgspec.Struct):
@@ -174,6 +178,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
                 taken.term,
                 taken.index,
                 UNSET if taken.suspects is None else taken.suspects,
+                context.live_replica().jobs.take_removed(group, stream) or UNSET,
             ),
         )
         # Written out here: its bytes are counted until the client has them.

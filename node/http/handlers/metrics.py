@@ -266,6 +266,15 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
     for state, count in asdict(vitals.jobs).items():
         jobs.add_metric((state,), count)
     yield jobs
+    removed = CounterMetricFamily(
+        "cute_jobs_removed",
+        "Jobs whose records were removed before they were done: trimmed (by retention or a trim),"
+        " compacted (counted by the leader only), or before_first_worker of a new group.",
+        labels=("reason",),
+    )
+    for reason, count in vitals.removed_jobs.items():
+        removed.add_metric((reason,), count)
+    yield removed
 
 
 def _cache(vitals: Vitals) -> Iterator[Metric]:

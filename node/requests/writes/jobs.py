@@ -154,6 +154,7 @@ class WorkerCall:
         records, count = await self._replica.jobs.records(self._work.stream, offsets, BYTES_MAX)
         found = {record.offset for record in records}
         gone = [offset for offset in offsets[:count] if offset not in found]
+        self._replica.jobs.note_missing(self._work.group, self._work.stream, gone)
         if timeless := [record.offset for record in records if not _has_time(record)]:
             found.difference_update(timeless)
             jobs = [each for each in jobs if each[0] not in timeless]
@@ -187,7 +188,7 @@ class WorkerCall:
     async def _settle(
         self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
     ) -> None:
-        """Settle the jobs that the worker does not get: trimmed ones are done, others go back."""
+        """Settle the jobs that the worker does not get: removed ones are done, others go back."""
         returned = [
             ReturnedJobs(lease, surplus, 0, is_tried=False),
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
@@ -236,6 +237,8 @@ class WorkerCall:
                 is_singly = True  # the others may be taken
             else:
                 refused = None
+                gone = sorted({*done.offsets} - {record.offset for record in records})
+                calls.note_missing(self._work.group, stream, gone)
         return stuck
 
     def _letter(self, record: StoredRecord, attempts: int, error: str) -> Record:

@@ -151,6 +151,7 @@ class Worker(Caller):
             command.is_ahead,
         )
         wait_s = self.rng.choice((0.0, 0.0, 0.6)) if command.take else 0.0
+        node.process.jobs.take_removed(GROUP, STREAM)  # otherwise no request would wait
         try:
             answer(await node.process.jobs.work(work, wait_s=wait_s, timeout_s=TIMEOUT_S))
         except ReplicationError as error:

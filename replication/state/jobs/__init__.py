@@ -11,6 +11,7 @@ The leader reads the stream and offers what it finds (`OfferJobs`); apply decide
 - Of those that may be handed out the oldest come first.
 - An attempt is a record that was begun. A worker may take records ahead and say later which it
   begins. If it falls silent before, they are *suspects*: one of them may have silenced it.
+- A job whose record is trimmed or compacted away is closed, and reported (`removed.py`).
 
 Times are on the clock of the `GroupTable`.
 """
@@ -29,6 +30,7 @@ from ...limits import LIMITS
 from ...open_jobs import JobCounts
 from ..stream import Stream
 from .queue import JobQueue, OpenJob
+from .removed import RemovalReports
 
 OPEN_SHARE = 1_000
 """Open jobs that a queue may have, however many others have; from feature level 6 on."""
@@ -50,6 +52,7 @@ class JobTable:
 
     def __init__(self) -> None:
         self._queues: dict[tuple[str, str], JobQueue] = {}
+        self.removed = RemovalReports()
 
     def find(self, group: str, stream: str) -> JobQueue | None:
         return self._queues.get((group, stream))
@@ -62,7 +65,8 @@ class JobTable:
         return queue
 
     def forget(self, group: str, stream: str) -> None:
-        self._queues.pop((group, stream), None)
+        if self._queues.pop((group, stream), None) is not None:
+            self.removed.forget(group, stream)
 
     def counts(self, now: int) -> JobCounts:
         """Return the counts of all queues together."""

@@ -277,6 +277,17 @@ class JobQueue:
 
     # ---- queries
 
+    def unfinished(self, start: int, end: int) -> tuple[int, int, int] | None:
+        """Return the bounds and number of the open or unread offsets in `[start, end)`, if any."""
+        if self.done_to >= end:
+            return None
+        below = takewhile(lambda offset: offset < end, self.open)
+        opened = [offset for offset in below if offset >= start]
+        unread = range(max(start, self.read_to), end)
+        if not (opened or unread):
+            return None
+        return (opened or unread)[0], (unread or opened)[-1] + 1, len(opened) + len(unread)
+
     def _blocked(self) -> set[int]:
         return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 
