@@ -10,11 +10,14 @@ import random
 from pathlib import Path
 from typing import Any
 
+import msgpack
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
-from cute_logger import AsyncClient, RecordTooLarge
+from cute_logger import AsyncClient, BatchTooLarge, RecordTooLarge, TxAppend
 from cute_logger.client.calls.backups import BackupCalls
+from cute_logger.client.protocol import wire
+from cute_logger.client.protocol.batches import pack_rows
 from cute_logger.node.cli.copies import catalog, taking
 from cute_logger.node.cli.copies.location import Folder
 from cute_logger.node.cli.copies.restoring import check
@@ -23,8 +26,10 @@ from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.state.commands import CreateStream, RaiseLevel
 from cute_logger.replication.types import Append
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX
 from cute_logger.storage.batches.record import Record, encode_records
 from support.applied import Applied
+from support.extent import extent
 from support.kafka import kafka, of, one
 
 MiB = 1 << 20
@@ -132,3 +137,51 @@ async def test_what_kafka_writes_everybody_reads(node: Any, value: bytes, tmp_pa
         await taking.take(BackupCalls(log), place, bar)
     check(place, catalog.load(place, catalog.names_in(place)[0]), bar, {})
     await node.until(lambda: not (node.context.answers.taken or node.context.bodies.taken))
+
+
+async def write(node: Any, log: AsyncClient, way: str, value: bytes) -> None:
+    """Append one record. Raises what the client does, also for a request made by hand."""
+    way, _, codec = way.partition("+")
+    if way == "frames":
+        await log.produce("films", value, compression=codec or None)
+    elif way == "producer":
+        async with log.producer("films", compression=codec or None) as producer:
+            await (await producer.send(value))
+    elif way == "transaction":
+        await log.transact([TxAppend("films", [value])])
+    else:
+        if way == "batch":
+            kind, body = wire.BATCHES, pack_rows([value], codec or None).with_stamp()
+        elif way == "msgpack":
+            kind, body = wire.MSGPACK, msgpack.packb({"records": [{"value": value}]})
+        else:
+            kind, body = wire.JSON, b'{"records": [{"value": "%s"}]}' % value
+        url = node.url("/v1/streams/films/records?timeout_ms=60000")
+        sent = node.http.post(url, data=io.BytesIO(body), headers={"Content-Type": kind})
+        async with sent as response:
+            if error := wire.error_from(response.status, response.headers, await response.read()):
+                raise error
+
+
+WAYS = ["frames", "frames+zstd", "frames+lz4", "producer", "producer+zstd", "transaction"]
+WAYS += ["batch", "batch+zstd", "msgpack", "json"]
+
+
+@pytest.mark.parametrize("limit", extent([16 * MiB], [MiB, 4 * MiB, 16 * MiB]))
+async def test_every_write_path_refuses_a_record_above_the_limit_as_too_large(
+    node: Any, limit: int
+) -> None:
+    await node.create("films", **{"max.message.bytes": limit, "compression.type": "zstd"})
+    packing_bytes = len(encode_records([Record(bytes(MiB))])) - MiB
+    largest = min(limit, node.context.append_bytes_max - packing_bytes)
+    assert limit < 16 * MiB or largest == BODY_BYTES_MAX - packing_bytes
+    sizes = {largest + 1, limit + 1, *extent([], [max(limit, largest + 1), 25 * MiB])}
+    async with AsyncClient([node.config.http_url], timeout=DEADLINE_S) as log:
+        for way in WAYS:
+            for size in sizes:
+                with pytest.raises((RecordTooLarge, BatchTooLarge)) as refusal:
+                    await write(node, log, way, b"x" * size)
+                assert refusal.value.limit > 0
+            await write(node, log, way, b"x" * largest)
+        assert (await log.stream("films")).high_watermark == len(WAYS)
+        assert [len(each.value) for each in await log.read("films", limit=1)] == [largest]

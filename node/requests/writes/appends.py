@@ -30,6 +30,7 @@ import msgspec
 from ....common.units import KiB
 from ....replication.types import Append, NoRecord, ProducerStamp
 from ....storage.batches.batch import (
+    BATCH_BYTES_MAX,
     BATCH_HEADER_SIZE,
     CHAIN_START,
     NO_PRODUCER,
@@ -62,7 +63,7 @@ class Sent(msgspec.Struct, frozen=True):
 
 async def append_of(context: Context, sent: Sent) -> Append:
     """Check a client's batch; return the append for the replica. Raises Problem."""
-    batch = _checked(sent.raw)
+    batch = _checked(context, sent.raw)
     config = context.stream_config(sent.stream)
     contents = await _contents_of(context, batch)
     return await compressed(config, _append(sent, batch, contents))
@@ -70,7 +71,7 @@ async def append_of(context: Context, sent: Sent) -> Append:
 
 def small_append_of(context: Context, sent: Sent) -> Append | None:
     """Return the append without waiting; None if the batch needs a thread. Raises Problem."""
-    batch = _checked(sent.raw)
+    batch = _checked(context, sent.raw)
     config = context.stream_config(sent.stream)
     try:
         contents = contents_of(batch, _inline_bytes_max(batch))
@@ -109,16 +110,21 @@ async def _contents_of(context: Context, batch: Batch) -> Contents:
         try:
             return await asyncio.to_thread(contents_of, batch, limit)
         except UnpacksTooLarge as error:
-            raise Problem(
-                "batch_too_large", f"records: {error.reason}", limit_bytes=limit
-            ) from error
+            raise _too_large(limit) from error
+
+
+def _too_large(limit: int) -> Problem:
+    detail = f"records: too large; packed and uncompressed, they exceed {limit} bytes"
+    return Problem("batch_too_large", detail, limit_bytes=limit)
 
 
 def _inline_bytes_max(batch: Batch) -> int:
     return INLINE_BYTES_MAX if batch.codec else _PLAIN_INLINE_BYTES_MAX
 
 
-def _checked(raw: bytes) -> Batch:
+def _checked(context: Context, raw: bytes) -> Batch:
+    if len(raw) > BATCH_BYTES_MAX:  # the parser takes such a size for corruption
+        raise _too_large(context.append_bytes_max)
     batch = _parsed(raw)
     _check_header(batch)
     return batch
