@@ -16,6 +16,8 @@ from .exchange import Said
 _log = logging.getLogger(__name__)
 
 LONGEST_PAUSE_S = 300
+ERROR_CHARS_MAX = 500
+"""A dead letter keeps no more of an error's text."""
 
 
 class Job:
@@ -86,7 +88,7 @@ class Job:
             pause_s = min(2 ** min(self.attempt - 1, 16), LONGEST_PAUSE_S)
             facts = {"offset": self.record.offset, "attempt": self.attempt}
             _log.warning("a job failed", extra=facts, exc_info=error)
-            self._end(self, self.said("failed", pause_s, f"{type(error).__name__}: {error}"))
+            self._end(self, self.said("failed", pause_s, _described(error)))
             return True
         else:
             self._end(self, self.said("returned"))
@@ -102,3 +104,12 @@ class Job:
         trace: TracebackType | None,
     ) -> bool:
         return self.__exit__(kind, error, trace)
+
+
+def _described(error: Exception) -> str:
+    """Return a job's exception as short, valid Unicode: its text may quote any record."""
+    try:
+        text = f"{type(error).__name__}: {error}"
+    except Exception:
+        text = type(error).__name__
+    return text[:ERROR_CHARS_MAX].encode(errors="backslashreplace").decode()

@@ -94,6 +94,33 @@ async def test_a_failure_comes_again_and_ends_as_a_dead_letter(
     assert [record.value for record in await log.read("jobs")] == [b"good", b"bad", b"bad"]
 
 
+class Unprintable(Exception):
+    def __str__(self) -> str:
+        raise RuntimeError("no text")
+
+
+@pytest.mark.parametrize(
+    ("error", "text"),
+    [
+        (ValueError("half \ud83d"), "ValueError: half \\ud83d"),
+        (ValueError("x" * 9_000_000), "ValueError: " + "x" * 488),
+        (Unprintable(), "Unprintable"),
+    ],
+    ids=["surrogate", "huge", "unprintable"],
+)
+async def test_any_exception_becomes_a_dead_letter(
+    log: AsyncClient, error: Exception, text: str
+) -> None:
+    await log.produce("jobs", "bad")
+    async with log.work("jobs", group="g", attempts=1, dead_letters="dead") as jobs:
+        async for job in jobs:
+            async with job:
+                raise error
+            break
+    (letter,) = await log.read("dead")
+    assert letter.headers["cute-error"] == text
+
+
 async def test_what_follows_from_a_job_is_there_once(log: AsyncClient) -> None:
     await log.produce("jobs", ["a", "b"])
     async with log.work("jobs", group="g") as jobs:
