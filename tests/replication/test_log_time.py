@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
-from cute_logger.replication.levels import FIRST_LEVEL
+from cute_logger.replication.engine import engine as engine_module
+from cute_logger.replication.errors import NoLeader
+from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
 from cute_logger.replication.state.commands import (
     CreateStream,
     RaiseLevel,
@@ -14,6 +18,7 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.machine import STEP_BACK_MS_MAX
 from support.applied import Applied
+from support.replicas import MakeCluster, append_of, until
 
 DAY_MS = 24 * 3600 * 1000
 
@@ -75,3 +80,29 @@ def test_what_was_dated_ahead_happened_when_time_began_to_be_told() -> None:
     applied.now += 8 * DAY_MS
     applied(RegisterProducer(None, applied.now))
     assert applied.append(b"d", producer=(producer, epoch, 0)).code == "producer_expired"
+
+
+async def test_failed_leadership_transfer_does_not_lose_the_next_tick(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the tick the next record gets an old log time, and retention removes it early."""
+    cluster = await make_cluster()
+    leader = await cluster.leader()
+    await until(lambda: leader.status.cluster().feature_level == NEWEST_LEVEL, "the newest level")
+    await cluster.append(b"first")
+    engine = leader._engine
+    target = next(name for name, node in cluster.running.items() if node is not leader)
+    cluster.running[target]._engine.stop()  # stays connected, but never takes over
+    await asyncio.sleep(2 * engine_module.TICK_S)  # a tick is due
+    monkeypatch.setattr(engine_module, "TICK_S", 3600.0)  # and no other will be
+
+    assert engine.core.hand_over(target)
+    with pytest.raises(NoLeader):
+        await leader.writes.append(append_of(b"refused"), timeout_s=60)
+    engine.core._handing_over = None  # as at its deadline
+    began = engine.clocks.log_ms()
+    await leader.writes.append(append_of(b"second"), timeout_s=60)
+    newest = engine.machine.streams["s"].segments.newest()
+    assert newest is not None
+    assert newest.last_at >= began
+    await cluster.crash(target)
