@@ -119,7 +119,11 @@ async def alter(name: str, settings: tuple[str, ...], server: str | None, as_jso
 @json_option
 @on_loop
 async def trim(name: str, before: int, server: str | None, as_json: bool) -> None:
-    """Remove the records of the stream NAME below an offset, for ever."""
+    """Remove the records of the stream NAME below an offset, for ever.
+
+    Readers lose them at once. Their bytes stay on disk, and in new backups, until all records of
+    their segment are trimmed or expired.
+    """
     async with reaching(StreamCalls, server) as client:
         start = await client.trim(name, before)
     print_result(
@@ -127,6 +131,12 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
         f"{name} begins at offset {start}",
         as_json=as_json,
     )
+    if start and not as_json:
+        print(
+            f"only whole segments are deleted: trimmed records that share a segment with offset "
+            f"{start} stay on disk and in new backups until a trim or retention removes the rest",
+            file=sys.stderr,
+        )
 
 
 @stream.command(epilog="Example: cute stream rm orders --yes")

@@ -23,6 +23,7 @@ async def test_a_stream_is_altered_and_trimmed(url: str) -> None:
     assert json.loads(trimmed.stdout) == {"name": "s", "log_start_offset": 2}
     trimmed = await cute_here("stream", "trim", "s", "--before", "1", *server)
     assert (trimmed.code, trimmed.stdout) == (0, b"s begins at offset 2\n")
+    assert "stay on disk and in new backups" in str(trimmed.stderr)
     assert (await cute_here("read", "s", *server)).stdout == b"c\n"
 
     for refused in (
