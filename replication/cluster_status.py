@@ -131,3 +131,5 @@ class ClusterStatus:
     """Members and former members that now call as nodes of another cluster, each with its id."""
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
     """Unfinished jobs that the answering node saw removed within the last hour."""
+    old_copies: dict[str, str] = field(default_factory=dict)
+    """Copies of data that the answering node has kept for over a day: the reason, by path."""

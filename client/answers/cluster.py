@@ -115,6 +115,8 @@ class ClusterInfo:
     """Members and former members that now call as nodes of another cluster, each with its id."""
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
     """Unfinished jobs that the answering node saw removed within the last hour."""
+    old_copies: dict[str, str] = field(default_factory=dict)
+    """Copies of data that the answering node has kept for over a day: the reason, by path."""
 
     def __post_init__(self) -> None:
         if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict
 from datetime import UTC, datetime
@@ -86,6 +87,7 @@ def force_(
         print(
             f"the old log and checkpoint are in {path}/{done.kept_in}; remove it when all is well"
         )
+        print("the node removes it by itself after running for a day", file=sys.stderr)
         if done.fences:
             print("nodes of the old cluster are fenced once they reach the new one, and no sooner")
             print("`cute recover rejoin` lets a fenced node join with the data that it has")

@@ -154,6 +154,7 @@ class Status:
             replaces=[each.old_cluster_id for each in self._core.members.newest.successions],
             other_clusters=self._peers.other_clusters.by_node(),
             removed_jobs=[*self._engine.machine.groups.jobs.removed.recent.values()],
+            old_copies=self._engine.background.leftovers.overdue,
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:

@@ -5,6 +5,7 @@
     repairs       damaged bytes are replaced from other nodes
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
+    leftovers     old copies of records in the data folder are removed
     capacity      the disk's free room
     reports       health and clocks, exchanged between nodes
     lag           how far each member is behind
@@ -37,6 +38,7 @@ from ..state import retention
 from ..state.commands import Tick
 from .clocks import Clocks
 from .follower_lag import FollowerLag
+from .leftovers import Leftovers
 from .reports import Reports
 
 logger = logging.getLogger(__name__)
@@ -90,6 +92,7 @@ class Background:
             ),
         )
         self.persistence = Persistence(context)
+        self.leftovers = Leftovers(context)
         self.repairs = Repairs(context, self.persistence.renew)
         self.lag = FollowerLag(context.core)
         self.reports = Reports(
@@ -150,6 +153,7 @@ class Background:
         if is_fetching and self.lag.fetched_bytes is None:
             self.reports.hurry()  # neighbours wait for this node instead of fetching the same
         self.lag.fetched_bytes = snapshots.fetched_bytes if is_fetching else None
+        self.leftovers.poll(now, is_fetching=is_fetching)
         self.repairs.poll()
         self.compactor.poll(
             now,

@@ -72,7 +72,8 @@ def diagnose(survey: Survey) -> list[Finding]:
     own = {url: view for url, view in survey.views.items() if not _is_foreign(view, info)}
     survey = replace(survey, views=own)
     if info.leader is None:
-        return [*clusters, *_no_leader(survey, info), *_unusable_files(survey), *_of_nodes(info)]
+        files = [*_unusable_files(survey), *_old_copies(survey)]
+        return [*clusters, *_no_leader(survey, info), *files, *_of_nodes(info)]
     return [
         *clusters,
         *_disks(info),
@@ -83,6 +84,7 @@ def diagnose(survey: Survey) -> list[Finding]:
         *_backups(info),
         *_limits(info),
         *_removed_jobs(info),
+        *_old_copies(survey),
         *_of_nodes(info),
     ]
 
@@ -215,6 +217,13 @@ def _unusable_files(survey: Survey) -> Iterator[Finding]:
             reason = f"{view.node} keeps its old certificate, and must not be restarted"
             reason = f"{reason}: {view.certificate_fault}"
             yield Finding("certificate_files", reason, "certificates", view.node, url)
+
+
+def _old_copies(survey: Survey) -> Iterator[Finding]:
+    for url, view in {view.node: (url, view) for url, view in survey.views.items()}.values():
+        for path, why in view.old_copies.items():
+            reason = f"{view.node} keeps {path}, which may hold removed records: {why}"
+            yield Finding("old_copy", reason, "damaged-files", view.node, url)
 
 
 def _certificates(survey: Survey) -> Iterator[Finding]:

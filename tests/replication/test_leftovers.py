@@ -1,0 +1,123 @@
+"""Copies of records that a node has set aside expire, or `cute doctor` names them."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import asdict
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from cute_logger.client.answers.cluster import cluster_from
+from cute_logger.node.cli.health.findings import Survey, diagnose
+from cute_logger.replication.engine import leftovers
+from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.replica import Replica
+from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.folder.data_folder import set_aside
+from support.replicas import Cluster, MakeCluster, until
+
+
+@pytest.fixture
+def soon(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(leftovers, "KEEP_S", 0.05)
+
+
+async def recovered(make_cluster: MakeCluster) -> tuple[Cluster, Path]:
+    """Return a stopped cluster of one node after a forced recovery, and the copy that it made."""
+    cluster = await make_cluster(1)
+    await cluster.append(b"secret")
+    old_id = (await cluster.leader()).status.cluster_id
+    await cluster.stop()
+    done = force(str(cluster.folder_of("n1")), "n1", cluster.addresses, old_id or "")
+    return cluster, cluster.folder_of("n1") / done.kept_in
+
+
+def findings_of(node: Replica) -> list[str]:
+    info = cluster_from(msgspec.to_builtins(asdict(node.status.cluster())))
+    return [each.reason for each in diagnose(Survey({"n1": info}, {})) if each.code == "old_copy"]
+
+
+async def test_copy_of_a_forced_recovery_is_removed_after_a_day(make_cluster: MakeCluster) -> None:
+    cluster, copy = await recovered(make_cluster)
+    by_hand = copy.with_name("replaced-by-hand")
+    by_hand.mkdir()
+    await cluster.start()
+    await cluster.append(b"next")
+    assert any(b"secret" in path.read_bytes() for path in (copy / "wal").iterdir())
+    engine = cluster.running["n1"]._engine
+    engine.background.leftovers.poll(leftovers.clock.now() + 86_400, is_fetching=False)
+    await until(lambda: not copy.exists(), "the copy's removal")
+    assert by_hand.exists()
+    await cluster.stop()
+    await cluster.start()
+    assert await cluster.values("n1") == [b"secret", b"next"]
+
+
+@pytest.mark.usefixtures("soon")
+async def test_doctor_names_a_copy_that_cannot_be_removed(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster, copy = await recovered(make_cluster)
+
+    def refuse(_: object, path: str) -> None:
+        raise PermissionError(13, "Permission denied", path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(type(OS_FILES), "remove_folder", refuse)
+        await cluster.start()
+        node = await cluster.leader()
+        (reason,) = await until(lambda: findings_of(node), "a finding")
+        assert str(copy) in reason
+        assert "Permission denied" in reason
+        await cluster.append(b"still serving")
+    await until(lambda: not findings_of(node), "the end of the finding")
+    assert not copy.exists()
+
+
+@pytest.mark.usefixtures("soon")
+async def test_damaged_files_stay_until_repaired_and_doctor_names_them(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = await make_cluster()
+    await cluster.append(b"only copy")
+    await cluster.stop()
+    folder = cluster.folder_of("n1")
+    set_aside(str(folder), "n1")
+    await cluster.start("n1")
+    (reason,) = await until(lambda: findings_of(cluster.running["n1"]), "a finding")
+    assert f"{folder}/*.damaged" in reason
+    assert (folder / "wal.damaged").exists()
+    await cluster.start("n2", "n3")
+    await until(lambda: not findings_of(cluster.running["n1"]), "the repair")
+    await until(lambda: not [*folder.glob("*.damaged")], "the removal of the damaged files")
+
+
+async def test_abandoned_snapshot_is_removed_a_day_after_the_last_fetch(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster = await make_cluster(1)
+    await cluster.append(b"kept")
+    await cluster.stop()
+    folder = cluster.folder_of("n1")
+    (stream,) = (folder / "streams").iterdir()
+    deleted = folder / "streams" / f"{99:010d}"
+    deleted.mkdir()
+    left = [folder / "checkpoint.fetching", stream / f"{0:020d}-{0:020d}.piece"]
+    left.append(deleted / f"{0:020d}.log")
+    for path in left:
+        path.write_bytes(b"secret")
+    await cluster.start()
+    sweeper = (await cluster.leader())._engine.background.leftovers
+    now = leftovers.clock.now()
+    sweeper.poll(now + 86_400, is_fetching=True)
+    sweeper.poll(now + 86_401, is_fetching=False)
+    await cluster.append(b"later")
+    await asyncio.sleep(0.05)
+    assert all(path.exists() for path in left)
+    sweeper.poll(now + 2 * 86_400, is_fetching=False)
+    await until(lambda: not any(path.exists() for path in left), "the removal")
+    await cluster.stop()
+    await cluster.start()
+    assert await cluster.values("n1") == [b"kept", b"later"]
