@@ -259,7 +259,9 @@ class ConditionFailed(Refused):
 
     @property
     def actual(self) -> int:
-        """The offset the stream's next record will get."""
+        """The conflicting offset: the stream's next one for `if_offset`, else the matching
+        record's; -1 if the condition cannot be proved.
+        """
         return self._number("actual")
 
 

@@ -141,8 +141,9 @@ TABLE: Final[Mapping[str, Row]] = {
     "condition_failed": Row(
         412,
         "A condition of the request does not hold",
-        "`actual` is the offset in the way. Look at what is there, and decide anew.",
-        ("actual",),
+        "`actual` is the conflicting offset, or -1 if the condition cannot be proved. Read again,"
+        " and decide again.",
+        ("actual", "high_watermark"),
     ),
     "record_too_large": Row(
         413,
@@ -223,7 +224,7 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     """The details of a problem, beside the fields that all problems have."""
 
     actual: int | None = None
-    """The offset that made the condition fail."""
+    """The offset that made the condition fail; -1 if the condition cannot be proved."""
     applied_index: int | None = None
     """Newest Raft index that this node has applied."""
     cluster_id: str | None = None

@@ -5,12 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from ..engine.engine import Engine
-from ..engine.guards import AppendCondition, Guard, Verdict, Watch, condition_failed
+from ..engine.guards import AppendCondition, Guard, Verdict, Watch, condition_failed, unproven
 from ..errors import ConditionFailed, NotReady, Refused, unknown_stream
 from ..search.query import Query
 from ..search.searches import Searches
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.machine import StateMachine
+from ..state.stream import Stream
+from ..types import NoRecord
 
 
 async def guard_of(
@@ -65,18 +67,42 @@ def _watched(
             raise unknown_stream(name)
         if condition.is_query:
             check_query_level(machine)
+        if (refusal := _unreached(stream, condition, part_index)) is not None:
+            raise refusal
         start = condition.after + 1
         query = searches.query(stream, condition.items, start=start)
-        # The condition's offset may lie ahead: a new leader has not applied everything yet.
-        checked_to = max(stream.next_offset, start)
+        checked_to = stream.next_offset
         watch = Watch(stream, query.accepts, checked_to, part_index, query.may_be_in)
         yield watch, query, range(start, checked_to)
+
+
+def unreached(machine: StateMachine, conditions: Sequence[AppendCondition]) -> Refused | None:
+    """Return the refusal of a condition on an offset that its stream does not have, if any.
+
+    It is final only once this node has applied all that is committed: a follower may be ahead.
+    """
+    for name, condition, part_index in conditions:
+        stream = machine.streams.get(name)
+        if stream is not None and (refusal := _unreached(stream, condition, part_index)):
+            return refusal
+    return None
+
+
+def _unreached(stream: Stream, condition: NoRecord, part_index: int | None) -> Refused | None:
+    if condition.after < stream.next_offset:
+        return None
+    detail = (
+        f"the condition names offset {condition.after}, which stream {stream.name} has not"
+        f" reached: its next offset is {stream.next_offset}"
+    )
+    return unproven(detail, part_index, high_watermark=stream.next_offset)
 
 
 class Confirmed:
     """A refusal without an entry, given once a majority has confirmed that this node leads.
 
-    A leader that was deposed and does not know it would refuse by an old state.
+    A leader that was deposed and does not know it would refuse by an old state. So would one that
+    has not applied everything that is committed.
     """
 
     def __init__(
@@ -87,15 +113,17 @@ class Confirmed:
         self._refusal = refusal
         self._otherwise = otherwise
         self._is_confirmed: bool | None = None
+        self._index = 0
         engine.read_barrier(self._answered)
 
     def _answered(self, index: int | None) -> None:
         self._is_confirmed = index is not None
+        self._index = index or 0
         self._engine.pump()
 
     def judge(self) -> Refused | Verdict:
         """Return the fate of a command that repeats nothing."""
-        if self._is_confirmed is None:
+        if self._is_confirmed is None or self._engine.machine.applied_index < self._index:
             return Verdict.WAIT
         refusal = self._refusal() if self._is_confirmed else None
         return refusal or self._otherwise

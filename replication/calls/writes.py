@@ -44,7 +44,7 @@ from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..types import Append, Receipt, StreamConfig, StreamInfo
 from .batch_reads import resolve
-from .conditions import Confirmed, guard_at_once, guard_of, passed_offset
+from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
 from .reads import Reads
 from .sizes import too_large
 
@@ -257,7 +257,9 @@ class Writes:
             raise Throttled("its conditions could not be judged in time") from None
         except Refused as refusal:
             if knew_all and not refusal.retriable:
-                confirmed = Confirmed(self._engine, partial(_same, refusal), Verdict.LOOK_AGAIN)
+                recheck = partial(unreached, machine, conditions)
+                final = recheck if recheck() is not None else partial(_same, refusal)
+                confirmed = Confirmed(self._engine, final, Verdict.LOOK_AGAIN)
                 return self._unless_repeat(command, confirmed.judge)
             # A new leader judged by a state that may lack entries: its refusal is not final.
             verdict = refusal if knew_all else Verdict.LOOK_AGAIN

@@ -71,7 +71,7 @@ class Watch:
         self._accepts = accepts
         self._may_be_in = may_be_in
         self._checked_to = checked_to
-        """Offset below which no record breaks the condition; it may lie beyond the stream's end."""
+        """Offset below which no record breaks the condition."""
 
     def follow(self, recent: Recent) -> int | Verdict:
         """Check the newly applied records; return the offset of an offender, else a verdict."""
@@ -200,6 +200,17 @@ class UnlessRepeat:
 
 def condition_failed(offset: int, part_index: int | None) -> ConditionFailed:
     failed = ConditionFailed(f"the record at offset {offset} is in the way", actual=offset)
+    if part_index is not None:
+        blame(failed, "appends", part_index)
+    return failed
+
+
+def unproven(detail: str, part_index: int | None, **facts: int | str) -> ConditionFailed:
+    """Return the refusal of a condition that no record breaks, but that cannot be proved.
+
+    `actual` is -1: released clients take an offset for proof that an earlier attempt fails too.
+    """
+    failed = ConditionFailed(detail, actual=-1, **facts)
     if part_index is not None:
         blame(failed, "appends", part_index)
     return failed

@@ -53,7 +53,8 @@ def test_random_queries_and_conditions_are_answered_as_in_memory(recorder: CuteD
 
         events = [DCBEvent(dice.choice(WORDS), dice.randbytes(2), some(4)) for _ in range(2)]
         condition = DCBAppendCondition(query, after)
-        position = appended(model, events, condition)
+        # The library's recorder accepts a position that does not exist.
+        position = None if (after or 0) > head else appended(model, events, condition)
         assert appended(recorder, events, condition) == position, condition
         head = position or head
 

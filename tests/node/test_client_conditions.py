@@ -133,3 +133,28 @@ async def test_an_append_may_depend_on_several_keys(node) -> None:
                 await log.transact([TxAppend("accounts", moved, only_if=stale)])
         with pytest.raises(ValueError, match="at least one"):
             await log.produce("accounts", moved, only_if=[])
+
+
+@pytest.mark.parametrize("after", [1, 2**63 - 1])
+@pytest.mark.parametrize(
+    "condition_of",
+    [
+        lambda after: Unchanged("a", after),
+        lambda after: NoMatch("by-key", "a", after),
+        lambda after: NoMatch.any({"by-key": "a"}, after=after),
+        lambda after: [Unchanged("b", 0), NoMatch.any([], after=after)],
+    ],
+)
+async def test_condition_beyond_the_end_fails(node, condition_of, after: int) -> None:
+    async with AsyncClient([node.config.http_url]) as log:
+        await log.create_stream("s")
+        await log.create_index("s", "by-key", "key")
+        await log.produce("s", "v", key="a")
+        with pytest.raises(ConditionFailed) as caught:
+            await log.produce("s", "v", key="a", only_if=condition_of(after))
+        assert (caught.value.actual, caught.value.facts["high_watermark"]) == (-1, 1)
+        parts = [TxAppend("s", "v"), TxAppend("s", "v", only_if=condition_of(after))]
+        with pytest.raises(ConditionFailed) as caught:
+            await log.transact(parts)
+        assert caught.value.facts["part_index"] == 1
+        assert (await log.produce("s", "v", only_if=condition_of(0))).first_offset == 1

@@ -211,3 +211,10 @@ async def test_a_leader_that_nobody_confirms_refuses_no_offset(cluster) -> None:
         leader.url(f"{RECORDS}?timeout_ms=200"), json=body("a", offset=0)
     ) as answer:
         assert answer.status in (429, 503)
+
+
+async def test_condition_beyond_the_end_fails_on_every_node(cluster) -> None:
+    await cluster[0].create("orders")
+    for node in cluster:
+        problem = await node.refused("POST", RECORDS, "condition_failed", json=unchanged("a", 0))
+        assert (problem["actual"], problem["high_watermark"]) == (-1, 0)

@@ -67,8 +67,9 @@ async def test_a_decision_holds_until_its_query_matches_again(log: AsyncClient) 
 
 async def test_a_transaction_has_a_query_for_each_append(log: AsyncClient) -> None:
     await log.create_stream("mail")
+    await log.create_index("mail", "by-key", "key")
     parts = [
-        TxAppend("mail", "welcome", only_if=NoMatch.any([], after=5)),
+        TxAppend("mail", "welcome", only_if=NoMatch.any([("by-key", "nobody")])),
         TxAppend("school", event("Joined", "course:1"), only_if=NoMatch.any(COURSE)),
     ]
     await log.transact(parts)
