@@ -19,6 +19,7 @@ from typing import Final, NoReturn
 
 from ..replication.config import ReplicaConfig
 from ..replication.replica import Replica
+from ..replication.runtime.descriptors import descriptor_shares, limit_for
 from ..replication.runtime.memory import give_back_after_rushes
 from ..replication.tls.certificates import LOOK_S
 from ..storage.errors import StorageError
@@ -37,8 +38,6 @@ logger = logging.getLogger(__name__)
 EXIT_DONE: Final = 0
 EXIT_REFUSED: Final = 1
 EXIT_REPLICA_FAILED: Final = 70
-_OWN_FILES: Final = 1024
-"""File descriptors for the write-ahead log, peers, and segments (three for each active stream)."""
 _MAC_FILES_MAX: Final = 10_240
 """Largest limit of open files that macOS accepts (OPEN_MAX), even if it reports no hard limit."""
 STOP_TIMEOUT_S: Final = 60.0
@@ -54,7 +53,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
     stop, changed, log_files = asyncio.Event(), asyncio.Event(), LogFiles()
     _on_signals(stop, changed)
     asyncio.get_running_loop().set_exception_handler(LoopErrors())
-    _allow_files(2 * config.connections_max + _OWN_FILES)
+    _allow_files(config.connections_max)
     manager = ServiceManager(os.environ)
     context = await _prepared(config, read, stop, manager)
     if context is None:
@@ -180,16 +179,14 @@ async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
     logger.info("stopped", extra={"id": config.id})
 
 
-def _allow_files(wanted: int) -> None:
-    """Raise the limit of open files to its maximum, since the number of streams is unknown.
-
-    Warns if that is below `wanted`, which a node needs with `connections_max` clients.
-    """
+def _allow_files(connections_max: int) -> None:
+    """Raise the limit of open files to its maximum; warn if that allows too few connections."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     allowed = min(hard, _MAC_FILES_MAX) if sys.platform == "darwin" else hard
     resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
-    if hard != resource.RLIM_INFINITY and hard < wanted:
-        logger.warning("few open files allowed", extra={"allowed": hard, "wanted": wanted})
+    if (connections := descriptor_shares().connections) < connections_max:
+        facts = {"allowed": allowed, "wanted": limit_for(connections_max)}
+        logger.warning("few open files allowed", extra=facts | {"connections_max": connections})
 
 
 def _on_signals(stop: asyncio.Event, changed: asyncio.Event) -> None:

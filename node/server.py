@@ -165,4 +165,6 @@ def _handshakes(context: Context, certificates: Certificates) -> Handshakes:
         http.connection_made(transport)
         http.data_received(begun)
 
-    return Handshakes(lambda: certificates.current.to_clients, speaks_clear)
+    return Handshakes(
+        lambda: certificates.current.to_clients, speaks_clear, context.shares.strangers
+    )

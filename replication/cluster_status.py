@@ -32,6 +32,7 @@ class Health(msgspec.Struct, frozen=True, array_like=True):
     damaged_places: Number | None = None
     file_limit: Number | None = None
     settings: dict[str, int] | None = None
+    open_files: Number | None = None
 
     def status_fields(self) -> dict[str, Any]:
         """Return the fields under the names and in the units of `NodeStatus`."""
@@ -96,6 +97,8 @@ class NodeStatus:
     """
     behind_bytes: int | None = None
     """Size of the committed entries that the node lacks; known like `behind_ms`."""
+    open_files: int | None = None
+    """Number of files and sockets that the node's process has open."""
 
 
 @dataclass(frozen=True, slots=True)

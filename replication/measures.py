@@ -60,6 +60,7 @@ class Measures:
 
     started_at: float = field(default_factory=lambda: clock.now())
     """Start of the process, by `clock.now`."""
+    open_files: int | None = None
     file_limit: int | None = None
     """Number of files that the process may open; None if it was not looked up."""
     flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))

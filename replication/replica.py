@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import resource
 from functools import partial
 
 from ..storage.errors import StorageError
@@ -46,7 +45,7 @@ from .engine.recovery import recover
 from .errors import ReplicationError
 from .measures import Measures
 from .peers.peers import Peers
-from .runtime import clock
+from .runtime import clock, descriptors
 from .runtime.runtime import AsyncioRuntime
 
 
@@ -58,14 +57,15 @@ class Replica:
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
         """Future that resolves when the node must exit at once, without another message."""
         self._config = config
+        self._is_real = files is OS_FILES
+        """False in a simulation, which must not depend on the real process."""
         self._disk = files
         self._runtime: AsyncioRuntime
         self._engine: Engine
         self._peers = Peers(
             config.id, config.raft_address, config.address, config.http_url, config.certificates
         )
-        files_max, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-        self._measures = Measures(file_limit=files_max)
+        self._measures = Measures(file_limit=descriptors.file_limit())
         self._opening = asyncio.Lock()
         self._is_stopping = False
         self._alarms = Alarms()
@@ -104,6 +104,8 @@ class Replica:
                 self._alarms.look(self.status.cluster(), no_room)
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
+            if self._is_real:
+                self._measures.open_files = descriptors.open_files()
             asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _open(self) -> None:

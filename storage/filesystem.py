@@ -34,8 +34,7 @@ _FILE_MODE = 0o640
 _FOLDER_MODE = 0o750
 
 if sys.platform == "darwin":
-    # macOS has no fdatasync, and its fsync leaves the bytes in the disk's own cache. Writes through
-    # a map may be missed: only offset indexes are written so, and they are rebuilt when wrong.
+    # macOS has no fdatasync, and its fsync leaves the bytes in the disk's own cache.
 
     def _sync(fd: int) -> None:
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
@@ -128,6 +127,46 @@ class FileSystem(Protocol):
     def disk_bytes(self, path: str) -> int:
         """Return the total size in bytes of the disk that holds `path`."""
         ...
+
+
+class FileSystemWrapper:
+    """A `FileSystem` that passes every call on to another; subclasses change some."""
+
+    def __init__(self, files: FileSystem) -> None:
+        self._files = files
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        return self._files.open(path, create=create)
+
+    def exists(self, path: str) -> bool:
+        return self._files.exists(path)
+
+    def listdir(self, path: str) -> list[str]:
+        return self._files.listdir(path)
+
+    def make_folder(self, path: str) -> None:
+        self._files.make_folder(path)
+
+    def rename(self, source: str, target: str) -> None:
+        self._files.rename(source, target)
+
+    def remove(self, path: str) -> None:
+        self._files.remove(path)
+
+    def remove_folder(self, path: str) -> None:
+        self._files.remove_folder(path)
+
+    def sync_folder(self, path: str) -> None:
+        self._files.sync_folder(path)
+
+    def lock(self, path: str) -> Lock:
+        return self._files.lock(path)
+
+    def free_bytes(self, path: str) -> int:
+        return self._files.free_bytes(path)
+
+    def disk_bytes(self, path: str) -> int:
+        return self._files.disk_bytes(path)
 
 
 class OsFile:

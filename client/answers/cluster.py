@@ -64,6 +64,8 @@ class NodeInfo:
     """
     behind_bytes: int | None = None
     """Size of the committed entries that the node lacks; known like `behind_ms`."""
+    open_files: int | None = None
+    """Number of files and sockets that the node's process has open."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,6 +67,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} has filled steadily for hours, and is full in {{ $value | humanizeDuration }}."
           runbook: docs/runbooks/disk-short.md
 
+      - alert: CuteOpenFiles
+        expr: process_open_fds{job="cute"} / process_max_fds{job="cute"} > 0.8
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its limit of open files."
+          runbook: docs/runbooks/open-files.md
+
       - alert: CuteElections
         expr: delta(max(cute_term{job="cute"})[15m:1m]) > 8
         labels: { severity: warning }

@@ -23,6 +23,7 @@ from yarl import URL
 from ...common.units import KiB
 from ...replication.errors import NoLeader, NotCaughtUp, NotLeader
 from ...replication.replica import Replica
+from ...replication.runtime.descriptors import descriptor_shares
 from ..requests.admission.certificates import trust_for
 from ..requests.problems import Problem
 from ..requests.queries import LeaseQuery, WorkQuery, WriteQuery
@@ -45,7 +46,6 @@ _APPLIED_S: Final = 0.2
 _CONNECT_TIMEOUT_S: Final = 1.0
 _MARGIN_S: Final = 1.0
 """Time for the network, added to the request's own timeout."""
-_CONNECTIONS_MAX: Final = 1024
 _PIECE_BYTES: Final = 64 * KiB
 _PASSED_ON: Final = (
     "Authorization",
@@ -98,7 +98,7 @@ class Forwarder:
     def __init__(self) -> None:
         self._leader_watch = _LeaderWatch()
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(limit=_CONNECTIONS_MAX),
+            connector=aiohttp.TCPConnector(limit=descriptor_shares().forwards),
             middlewares=(_one_attempt,),
             cookie_jar=aiohttp.DummyCookieJar(),
             auto_decompress=False,

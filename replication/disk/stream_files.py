@@ -18,13 +18,15 @@ from ...storage.log.log import Log, LogConfig, LogState
 from ...storage.log.verify import VerifyCursor, verify
 from ...storage.segments.names import SegmentName
 from ...storage.segments.offset_index import POSITION_MAX
+from ...storage.segments.store_pool import StorePool
+from ..runtime.descriptors import descriptor_shares
 from ..state.file_work import Unwritten
 from .held import Held, kept_ends
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
 """No size limit: apply decides when a segment is sealed."""
 OPEN_SEGMENTS_MAX = 128
-"""Sealed segments kept open, of all streams, with four descriptors each.
+"""Sealed segments kept open, of all streams, with their indexes in memory.
 
 That is enough for random reads in ten million records in segments of 16 MiB.
 """
@@ -43,11 +45,16 @@ def blaming_side(side_id: int) -> Iterator[None]:
 class StreamFiles:
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
         self._folder = folder
-        self._files = files
+        self._files = StorePool(files, descriptor_shares().stores)
         self._logs: dict[int, Log] = {}
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.found_damaged: list[tuple[int, DamagedBatch]] = []
         """Damage met while the logs were opened, each with its stream's id."""
+
+    @property
+    def deferred_bytes(self) -> int:
+        """The size of the written batches that take no room on the disk yet."""
+        return self._files.deferred_bytes
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
         """Open the logs as far as the checkpoint knows them durable; a short file opens for repair.

@@ -110,6 +110,7 @@ class Reports:
             damaged_places=self._repairs.count,
             file_limit=measures.file_limit,
             settings=self.settings,
+            open_files=measures.open_files,
         )
 
     # ---- the exchange of reports

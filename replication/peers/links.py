@@ -7,7 +7,7 @@ Whatever does not decode closes its connection and nothing else.
 Bounds: a frame is checked against `FRAME_BYTES_MAX` before it is allocated, a stranger's against
 `HELLO_BYTES_MAX`; a connection whose send buffer passes `SEND_BUFFER_BYTES_MAX` is broken off
 (Raft's per-follower window keeps far below it); strangers have `HELLO_TIMEOUT_S` to introduce
-themselves, and if there are `STRANGERS_MAX` the oldest one makes room for the next.
+themselves, and if there are `strangers_max` the oldest one makes room for the next.
 """
 
 from __future__ import annotations
@@ -45,7 +45,6 @@ REFUSAL_LINGER_S = 0.25
 """Time that a refused node has to read the reason before its connection is aborted."""
 TLS_BEGIN = b"\x16\x03"
 HELLO_TIMEOUT_S = 5.0
-STRANGERS_MAX = 256
 KEEPALIVE = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
 """TCP keepalive seconds and probes, which notice a dialler whose machine is gone."""
 SILENT_LINK_MS = 5_000
@@ -68,6 +67,7 @@ class Hub(Protocol):
     addresses: dict[str, Address]
     strangers: dict[Inbound, None]
     """Connections that have sent no `Hello` yet, the oldest first."""
+    strangers_max: int
     inbound: dict[str, Inbound]
     outbound: dict[str, Outbound]
 
@@ -123,7 +123,7 @@ class Inbound(asyncio.BufferedProtocol):
             turn_away(self.transport, None, unproven)
             return
         strangers = self._peers.strangers
-        if len(strangers) >= STRANGERS_MAX:
+        if len(strangers) >= self._peers.strangers_max:
             oldest = next(iter(strangers))
             del strangers[oldest]
             oldest.transport.abort()

@@ -24,11 +24,12 @@ from ..levels import NEWEST_LEVEL, build_version
 from ..raft.fence import heed
 from ..raft.members import Members
 from ..raft.messages import PROTOCOL, Hello, Message, Refusal
+from ..runtime.descriptors import STRANGERS_MAX, descriptor_shares
 from ..tls.certificates import Certificates, node_named_by, reason_of
 from ..tls.handshakes import Handshakes, Knocking, listen, stop_listening
 from ..tls.protocol import connect
 from .admission import OtherClusters, why_refused
-from .links import STRANGERS_MAX, Inbound, Inbox, Outbound, Refused, turn_away
+from .links import Inbound, Inbox, Outbound, Refused, turn_away
 
 logger = logging.getLogger(__name__)
 
@@ -59,6 +60,7 @@ class Peers:
         """Each peer's newest `Hello`, by node id."""
         self._machines: dict[str, str] = {}
         """The IP address that each of these came from."""
+        self.strangers_max = descriptor_shares().strangers
         self.strangers: dict[Inbound, None] = {}
         self.inbound: dict[str, Inbound] = {}
         self.outbound: dict[str, Outbound] = {}
@@ -107,7 +109,7 @@ class Peers:
             turn_away(transport, None, "it speaks no TLS")
 
         handshakes = self._handshakes = Handshakes(
-            lambda: certificates.current.from_nodes, refuse_clear
+            lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
         )
         return lambda: Knocking(handshakes, Inbound(self))
 

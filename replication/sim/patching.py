@@ -14,12 +14,13 @@ from typing import Any
 
 from pysyncobj import syncobj
 
+from ...storage.segments import store_pool
 from ...storage.wal import flush
 from ..engine import forced_recovery, log_writer
 from ..raft import core as raft
 from ..raft import following, leading
 from ..raft.upstream import Peer
-from ..runtime import clock, mapped, memory
+from ..runtime import clock, descriptors, mapped, memory
 from ..snapshots import catchup
 from ..snapshots import source as snapshot_source
 from ..state.kafka import held
@@ -35,6 +36,9 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
     (snapshot_source, "IDLE_S", 4.0),
     (held, "MEMORY_BYTES", 1_000),
+    (descriptors, "STORES_MAX", 2),
+    (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
+    (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
     (side_work, "SEGMENT_BYTES_MAX", 600),
 ]
 """Constants of the product, made so small that a few records reach them."""

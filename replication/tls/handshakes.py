@@ -1,6 +1,6 @@
 """Accepted connections, until their TLS handshake is complete.
 
-Strangers' resources are bounded: at most `HANDSHAKES_MAX` are under way on a port, and the oldest
+Strangers' resources are bounded: at most `under_way_max` are under way on a port, and the oldest
 one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection without TLS is
 recognised by the first byte. A handshake takes as long as many messages: one begins in each turn of
 the event loop, so that a hundred that come together do not keep a leader from being heard.
@@ -22,8 +22,6 @@ BACKLOG: Final = 1024
 """Connections that the system keeps until they are accepted."""
 ACCEPTED_MAX: Final = 16
 """Connections accepted at a time. Out of descriptors, asyncio fails and sets a timer for each."""
-HANDSHAKES_MAX: Final = 256
-"""Handshakes under way on one port, at most."""
 HANDSHAKE_S: Final = 10.0
 CLOSING_S: Final = 5.0
 """Time that the other end has to confirm a TLS shutdown."""
@@ -67,7 +65,10 @@ async def stop_listening(server: asyncio.Server) -> None:
 class Handshakes:
     """The handshakes under way on one port."""
 
-    def __init__(self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear) -> None:
+    def __init__(
+        self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear, under_way_max: int
+    ) -> None:
+        self._under_way_max = under_way_max
         self.context = context
         self.speaks_clear = speaks_clear
         self.buffer = bytearray(_SOCKET_BYTES)
@@ -77,7 +78,7 @@ class Handshakes:
         self._is_answering = False
 
     def begin(self, transport: asyncio.Transport) -> None:
-        if len(self._under_way) >= HANDSHAKES_MAX:
+        if len(self._under_way) >= self._under_way_max:
             oldest = next(iter(self._under_way))
             self.end(oldest)
             oldest.abort()

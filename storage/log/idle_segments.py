@@ -1,7 +1,7 @@
 """Idle segments: sealed ones that stay open after a read, for one log or all logs of a node.
 
-Opening one costs more than a read: two files, two maps, and a walk over its end. An open one costs
-four descriptors, since a map has its own. The least recently used is closed first.
+Opening one costs more than a read: two files, and a walk over its end. An open one has its indexes
+in memory. The least recently used is closed first.
 """
 
 from __future__ import annotations

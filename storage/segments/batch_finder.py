@@ -8,7 +8,6 @@ hint is wrong. A wrong index is rebuilt, which costs only time; damage needs ano
 
 from __future__ import annotations
 
-import errno
 import logging
 from collections.abc import Callable
 from typing import TypeVar
@@ -124,7 +123,7 @@ class BatchFinder:
             return
         if found and found == walk.entries[: len(found)]:
             # Merely short: its newest page did not reach the disk before a crash.
-            self._fill_index(walk.entries)
+            self._index.replace(walk.entries)
         else:
             reason = "missing or empty" if not found else "not what the store holds"
             self._replace_index(walk, self._index.doubt or reason)
@@ -165,17 +164,9 @@ class BatchFinder:
             self._replace_index(self.walk_all(), "an entry leads astray")
         except DamagedBatch:
             # Keep the other entries: only they lead to the batches after the damage.
-            self._fill_index([entry for entry in self._index.entries() if entry != wrong])
+            self._index.replace([entry for entry in self._index.entries() if entry != wrong])
 
     def _replace_index(self, walk: Walk, reason: str) -> None:
         facts = {"path": self._index.path, "reason": reason}
         _logger.warning("offset index rebuilt", extra=facts)
-        self._fill_index(walk.entries)
-
-    def _fill_index(self, entries: list[IndexEntry]) -> None:
-        try:
-            self._index.replace(entries)
-        except OSError as error:
-            # On a full disk the entries that fit are right: a short index only slows reads.
-            if error.errno != errno.ENOSPC:
-                raise
+        self._index.replace(walk.entries)

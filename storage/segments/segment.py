@@ -232,13 +232,11 @@ class Segment:
     def sync(self) -> None:
         """Make every batch durable."""
         self._store.sync()
+        self._index.save()
 
     def close(self) -> None:
-        self._times.close()
-        try:
-            self._index.close()
-        finally:
-            self._store.close()
+        self._store.close()
+        self._index.close()
 
     def _read(
         self, hint: IndexEntry, offset: int, bytes_max: int, *, at_least_one: bool

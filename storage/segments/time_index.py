@@ -17,7 +17,7 @@ A growing segment has its entries in memory; sealing writes them, little-endian:
     i64 …     largest timestamp before each entry, ascending
     u64 …     the entries, as the offset index has them: base offset and position of a batch
 
-The file is mapped and checked when it is opened. It is derived: if it is missing or wrong, the
+The file is read and checked when it is opened. It is derived: if it is missing or wrong, the
 first search by time walks the segment.
 """
 
@@ -26,14 +26,13 @@ from __future__ import annotations
 import struct
 from array import array
 from bisect import bisect_left
-from collections.abc import Sequence
 from contextlib import closing
 from math import inf
 
 import crc32c
 
 from ..batches.batch import NO_TIME
-from ..filesystem import FileSystem
+from ..filesystem import FileSystem, read_around_bad_blocks
 from .offset_index import START, IndexEntry, pack_entry, unpack_entry
 
 _HEAD = struct.Struct("<II16sq")
@@ -47,45 +46,38 @@ class TimeIndex:
         self.max_timestamp = NO_TIME
         """The largest timestamp of the whole segment."""
         self._interval_bytes = interval_bytes
-        self._before: Sequence[int] = array("q")
-        self._entries: Sequence[int] = array("Q")
-        self._map = memoryview(b"")
+        self._before = array("q")
+        self._entries = array("Q")
+        self.is_loaded = False
+        """True if the index was read from a file, and so takes no more entries."""
 
     @classmethod
     def open(cls, files: FileSystem, path: str, digest: bytes) -> TimeIndex | None:
-        """Map the file that `save` wrote; None if it is missing, damaged or another segment's."""
+        """Read the file that `save` wrote; None if it is missing, damaged or another segment's."""
         if not files.exists(path):
             return None
         with closing(files.open(path)) as file:
             size = file.size()
             if size < _HEAD.size:
                 return None
-            mapped = file.map(size)
-        crc, count, of_digest, newest = _HEAD.unpack_from(mapped)
-        is_whole = size == _HEAD.size + 16 * count and crc == crc32c.crc32c(mapped[4:])
-        if not is_whole or of_digest != digest:
-            mapped.release()
+            head = read_around_bad_blocks(file.read_at, 0, _HEAD.size)
+            crc, count, of_digest, newest = _HEAD.unpack(head)
+            if size != _HEAD.size + 16 * count or of_digest != digest:
+                return None
+            columns = read_around_bad_blocks(file.read_at, _HEAD.size, 16 * count)
+        if crc != crc32c.crc32c(head[4:] + columns):
             return None
         index = cls(0)
-        index.max_timestamp = newest
-        middle = _HEAD.size + 8 * count
-        index._map = mapped
-        index._before = mapped[_HEAD.size : middle].cast("q")
-        index._entries = mapped[middle:].cast("Q")
+        index.max_timestamp, index.is_loaded = newest, True
+        index._before.frombytes(columns[: 8 * count])
+        index._entries.frombytes(columns[8 * count :])
         return index
 
     def __len__(self) -> int:
         return len(self._before)
 
-    @property
-    def is_mapped(self) -> bool:
-        """True if the index is mapped from a file, and so takes no more entries."""
-        return len(self._map) > 0
-
     def add(self, relative_offset: int, position: int, max_timestamp: int) -> None:
         """Take note of a batch; in the order of their positions."""
-        assert isinstance(self._before, array)
-        assert isinstance(self._entries, array)
         last = unpack_entry(self._entries[-1]).position if self._entries else 0
         if position - last >= self._interval_bytes:
             self._before.append(self.max_timestamp)
@@ -104,8 +96,6 @@ class TimeIndex:
 
     def save(self, files: FileSystem, path: str, digest: bytes) -> None:
         """Write the index to `path`, replacing any file there. It is not synced."""
-        assert isinstance(self._before, array)
-        assert isinstance(self._entries, array)
         rest = b"".join(
             [
                 _HEAD.pack(0, len(self._before), digest, self.max_timestamp)[4:],
@@ -117,10 +107,3 @@ class TimeIndex:
             files.remove(path)
         with closing(files.open(path, create=True)) as file:
             file.write_at(0, [crc32c.crc32c(rest).to_bytes(4, "little"), rest])
-
-    def close(self) -> None:
-        """Release the map."""
-        for view in (self._before, self._entries):
-            if isinstance(view, memoryview):
-                view.release()
-        self._map.release()

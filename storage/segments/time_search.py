@@ -50,8 +50,7 @@ class TimeSearch:
     def add(self, position: int, batch: Batch) -> None:
         """Take note of a batch that was appended."""
         self._grows = True
-        if self._index is not None and self._index.is_mapped:
-            self._index.close()
+        if self._index is not None and self._index.is_loaded:
             self._index = None
         if self._index is not None:
             newest = batch.newest_timestamp() if self._has_older else batch.max_timestamp
@@ -60,7 +59,7 @@ class TimeSearch:
     def seal(self, digest: bytes) -> None:
         """Write the index, if it is in memory; nothing will be added."""
         self._grows = False
-        if self._index is not None and not self._index.is_mapped:
+        if self._index is not None and not self._index.is_loaded:
             self._save(self._index, digest)
 
     def find(self, timestamp: int, digest: bytes) -> int | None:
@@ -108,7 +107,6 @@ class TimeSearch:
             return False
 
         self._finder.walk(START, note)
-        self.close()
         self._index = index
         if not self._grows:
             self._save(index, digest)
@@ -123,11 +121,6 @@ class TimeSearch:
             # It can be built again, and a full disk is no reason to stop.
             if error.errno != errno.ENOSPC:
                 raise
-
-    def close(self) -> None:
-        index, self._index = self._index, None
-        if index is not None:
-            index.close()
 
 
 def _is_reached(walk: Walk, timestamp: int) -> bool:

@@ -44,11 +44,8 @@ class SegmentWriter:
         self._store.sync()
         self._store.close()
         index = OffsetIndex(self._files, self._paths[1], self._interval_bytes)
-        try:
-            index.replace(self._entries)
-            index.seal()
-        finally:
-            index.close()
+        index.replace(self._entries)
+        index.seal()
         if len(self._times):
             self._times.save(self._files, self._paths[2], digest)
 

@@ -130,6 +130,7 @@ def survey(**changes: Any) -> Survey:
     [
         ({"disk_full_in_ms": 3_600_000}, "disk_soon"),
         ({"round_trip_ms": 80.0}, "slow_network"),
+        ({"open_files": 60_000}, "files_used"),
     ],
 )
 def test_what_takes_hours_or_other_hardware(changes: dict[str, Any], code: str) -> None:

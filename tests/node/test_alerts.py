@@ -113,6 +113,13 @@ def test_a_disk_that_fills_for_hours(tmp_path: Path) -> None:
     check_raised(tmp_path, {"CuteDiskFullSoon"}, well, well | {name: 45 * 3600.0})
 
 
+def test_open_files_near_the_limit(tmp_path: Path) -> None:
+    labels = '{instance="n1", job="cute"}'
+    well = {f"cute_ready{labels}": 1.0, f"process_max_fds{labels}": 1024.0}
+    check_raised(tmp_path, set(), well, well | {f"process_open_fds{labels}": 600.0})
+    check_raised(tmp_path, {"CuteOpenFiles"}, well, well | {f"process_open_fds{labels}": 900.0})
+
+
 async def test_learners_count_for_no_majority_and_one_that_is_behind_is_named(
     cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
 ) -> None:

@@ -7,7 +7,7 @@ import struct
 
 import pytest
 
-from cute_logger.replication.peers.links import BUFFER_BYTES_MIN, STRANGERS_MAX, Inbound
+from cute_logger.replication.peers.links import BUFFER_BYTES_MIN, Inbound
 from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
@@ -17,6 +17,7 @@ from cute_logger.replication.raft.messages import (
     SnapshotData,
     encode_frame,
 )
+from cute_logger.replication.runtime.descriptors import descriptor_shares
 from support.received import receive
 from support.replicas import free_ports, until
 
@@ -94,11 +95,14 @@ async def test_an_address_that_makes_no_sense_is_dialled_again_when_it_changes(h
 async def test_the_oldest_stranger_makes_room_for_the_next() -> None:
     """Whoever connects and says nothing must not keep a node out."""
     peers = peers_of(Member("b", "127.0.0.1", 1))
-    transports = [Transport() for _ in range(STRANGERS_MAX + 1)]
+    transports = [Transport() for _ in range(descriptor_shares().strangers + 1)]
     links = [Inbound(peers) for _ in transports]
     for link, transport in zip(links, transports, strict=True):
         link.connection_made(transport)
-    assert [transport.is_open for transport in transports] == [False, *[True] * STRANGERS_MAX]
+    assert [transport.is_open for transport in transports] == [
+        False,
+        *[True] * descriptor_shares().strangers,
+    ]
     for link in links:
         link.connection_lost(None)
     assert not peers.strangers

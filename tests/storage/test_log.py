@@ -481,7 +481,7 @@ def test_opening_a_log_of_many_segments_reads_only_its_end(tmp_path: Path) -> No
         disk = WatchedDisk()
         with Log.open(str(tmp_path), SMALL, files=disk, vouched=vouched) as log:
             assert log.log_end_offset == 3000
-            assert disk.bytes_read <= 1000
+            assert disk.bytes_read <= 1100  # one segment and its index
             assert log.sync() == state
 
 

@@ -87,26 +87,11 @@ def test_an_index_grows_and_comes_back(path: Path) -> None:
     assert entries_in(path) == [*written, (3000, 3000 * INTERVAL)]
 
 
-def test_room_that_a_crash_left_behind_is_no_entry(path: Path) -> None:
+def test_zeros_that_a_released_build_left_are_no_entries(path: Path) -> None:
+    path.write_bytes((1 << 32 | 100).to_bytes(8, "little") + bytes(4088))
     index = opened(path)
-    index.add(1, 100)
-    assert path.stat().st_size > 8
-    again = opened(path)
-    assert again.doubt is None
-    assert again.entries() == [(1, 100)]
-    again.close()
-    assert path.stat().st_size == 8
-    os.truncate(path, 4096)
-    index.close()
-
-
-def test_the_room_is_allocated_not_a_hole(path: Path) -> None:
-    index = opened(path)
-    for number in range(1, 1026):
-        index.add(number, number * INTERVAL)
-    assert path.stat().st_size >= 2 * 1025 * 8 - 4096
-    assert path.stat().st_blocks * 512 >= path.stat().st_size
-    index.close()
+    assert index.doubt is None
+    assert index.entries() == entries_in(path) == [(1, 100)]
 
 
 def test_entries_that_were_dropped_do_not_come_back_after_a_crash(path: Path) -> None:
@@ -121,7 +106,7 @@ def test_entries_that_were_dropped_do_not_come_back_after_a_crash(path: Path) ->
     crashed.close()
 
 
-def test_sealing_gives_back_the_room_and_reading_goes_on(path: Path) -> None:
+def test_sealing_writes_the_file_and_reading_goes_on(path: Path) -> None:
     index = opened(path)
     index.add(1, 100)
     index.seal()

@@ -275,9 +275,8 @@ def test_of_two_damaged_places_both_are_named(copies: Copies) -> None:
 class TestTheIndex:
     """A wrong index is no damage."""
 
-    def wrong(self, copies: Copies, log: Log, entry: int) -> None:
-        """Have the first segment's index lead astray, as seen through the map of the open log."""
-        log.read(0, 1)
+    def wrong(self, copies: Copies, entry: int) -> None:
+        """Make an entry of the first segment's index wrong, before the log opens that segment."""
         path = copies.folder / f"{0:020d}.index"
         with path.open("r+b") as file:
             file.seek(8 * entry)
@@ -286,7 +285,7 @@ class TestTheIndex:
     def test_that_turns_wrong_at_run_time_is_rebuilt(self, copies: Copies) -> None:
         with copies.open() as log:
             right = (copies.folder / f"{0:020d}.index").read_bytes()
-            self.wrong(copies, log, 3)
+            self.wrong(copies, 3)
             assert [each for batch in BATCHES[:30] for each in log.read(batch.base_offset, 1)] == (
                 BATCHES[:30]
             )
@@ -296,7 +295,7 @@ class TestTheIndex:
     def test_that_is_wrong_beside_damage_hides_neither(self, copies: Copies) -> None:
         damaged = BATCHES[30]
         with copies.open() as log:
-            self.wrong(copies, log, 2)
+            self.wrong(copies, 2)
             copies.rot(damaged)
             for batch in BATCHES[:30]:
                 assert log.read(batch.base_offset, 1) == [batch]

@@ -220,4 +220,3 @@ def test_an_index_of_another_segment_is_none(tmp_path: Path) -> None:
     assert found.find(7) == START
     assert found.find(8) == (1, 100)
     assert found.max_timestamp == 9
-    found.close()

@@ -20,6 +20,7 @@ BEHIND_MS: Final = 60_000
 DISK_SOON_MS: Final = 72 * 3_600_000
 CERTIFICATE_SOON_MS: Final = 30 * 86_400_000
 FILES_MIN: Final = 4_096
+FILES_USED_MAX: Final = 0.8
 UNSAVED_MS: Final = 86_400_000
 """Age of the oldest record from which a cluster without a backup is reported."""
 BACKUP_OLD_MS: Final = 8 * 86_400_000
@@ -317,9 +318,14 @@ def _slow_network(info: ClusterInfo, node: NodeInfo) -> _Found:
 
 
 def _few_files(node: NodeInfo) -> _Found:
-    if node.file_limit is None or not 0 <= node.file_limit < FILES_MIN:
+    limit, used = node.file_limit, node.open_files or 0
+    if limit is None or limit < 0:
         return None
-    return "few_files", f"{node.id} may open {node.file_limit} files only", "settings"
+    if used > FILES_USED_MAX * limit:
+        return "files_used", f"{node.id} has {used} of {limit} allowed files open", "open-files"
+    if limit < FILES_MIN:
+        return "few_files", f"{node.id} may open {limit} files only", "settings"
+    return None
 
 
 def _differences(info: ClusterInfo) -> Iterator[Finding]:

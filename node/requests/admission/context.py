@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 from ....replication.errors import NotReady, UnknownStream
 from ....replication.measures import Vitals
 from ....replication.replica import Replica
+from ....replication.runtime.descriptors import descriptor_shares
 from ....replication.state.settings import APPEND_BYTES
 from ....replication.tls.certificates import Certificates
 from ....replication.types import StreamConfig
@@ -86,6 +87,7 @@ class Context:
         self.certificates = certificates_of(config)
         self.replica: Replica | None = None
         self.stopping = False
+        self.shares = descriptor_shares()
         self.connections = 0
         self.idle: dict[Evictable, None] = {}
         """Connections on which the node waits for the client, the longest idle first."""

@@ -17,7 +17,8 @@ class ConnectionSlot:
 
     Beyond `connections_max`, the connection is closed that has kept the node waiting longest: for a
     request, the rest of a body, or room for an answer. If the node waits for none, the new client
-    is told that there are too many; beyond twice the limit it is cut off.
+    is told that there are too many; beyond twice the limit it is cut off. A low limit of open files
+    lowers both bounds.
     """
 
     __slots__ = ("_context", "_is_left", "_silence", "_transport", "is_surplus", "share")
@@ -28,12 +29,13 @@ class ConnectionSlot:
         self._transport = transport
         self._silence: asyncio.TimerHandle | None = None
         self._is_left = False
-        limit = context.config.connections_max
+        shares = context.shares
+        limit = min(context.config.connections_max, shares.connections)
         if context.connections >= limit and context.idle:
             next(iter(context.idle)).evict()
         context.connections += 1
         self.is_surplus = context.connections > limit
-        if context.connections > 2 * limit:
+        if context.connections > min(2 * limit, shares.connections + shares.refused):
             transport.abort()
             return
         loop = asyncio.get_running_loop()

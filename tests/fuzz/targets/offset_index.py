@@ -32,7 +32,7 @@ def target(data: bytes) -> None:
     for offset in [choices.below(1 << 32), *(entry.relative_offset for entry in entries)]:
         below = [entry for entry in entries if entry.relative_offset <= offset]
         assert index.find(offset) == (below[-1] if below else START)
-    _check_unmapped(disk, index, store_size)
+    _check_read_entries(disk, index, store_size)
     last = index.last()
     if max(last.relative_offset, last.position) < 1 << 31:
         index.add(last.relative_offset + 1, last.position + _INTERVAL)
@@ -44,8 +44,8 @@ def target(data: bytes) -> None:
     again.close()
 
 
-def _check_unmapped(disk: Disk, index: OffsetIndex, store_size: int) -> None:
-    """Who reads the file without mapping it finds the same."""
+def _check_read_entries(disk: Disk, index: OffsetIndex, store_size: int) -> None:
+    """`read_entries` finds the same entries."""
     try:
         entries = read_entries(disk, _PATH)
     except ValueError:

@@ -1,0 +1,160 @@
+"""A bounded pool of descriptors for the stores of all logs of one thread.
+
+A store has a descriptor only while it is among the most recently used. One with unsynced writes
+keeps its descriptor until it is synced through it: the kernel may report a write-back error to no
+descriptor that is opened later.
+
+At most half of the descriptors have unsynced writes, so a read never waits for an fsync. Appends to
+further stores are deferred in memory until their `sync`. With more active streams than descriptors
+each stream therefore costs one fsync per checkpoint, not one per append.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Sequence
+
+from ..filesystem import Buffer, File, FileSystem, FileSystemWrapper
+from .names import STORE_SUFFIX
+
+DEFERRED_BYTES_MAX = 32 * 1024 * 1024
+"""Deferred appends of all stores. Beyond it, an append syncs another store to take its place."""
+STORE_DEFERRED_BYTES_MAX = 256 * 1024
+"""Deferred appends of one store."""
+
+
+class StorePool(FileSystemWrapper):
+    """A `FileSystem` whose open stores share `open_max` descriptors. No lock: one thread at a time.
+
+    An open store must not be renamed or removed, and closing it may drop its unsynced appends.
+    """
+
+    def __init__(self, files: FileSystem, open_max: int) -> None:
+        assert open_max >= 2, "one descriptor to write, one to read"
+        super().__init__(files)
+        self.deferred_bytes = 0
+        """The size of all appends that are only in memory."""
+        self._open_max = open_max
+        self._synced: OrderedDict[_PooledFile, File] = OrderedDict()
+        """Descriptors that may be closed, least recently used first."""
+        self._unsynced: OrderedDict[_PooledFile, File] = OrderedDict()
+        """Descriptors with unsynced writes, least recently written first."""
+
+    def open(self, path: str, *, create: bool = False) -> File:
+        if not path.endswith(STORE_SUFFIX):
+            return self._files.open(path, create=create)
+        store = _PooledFile(self, path)
+        store.disk_size = self.descriptor(store, create=create).size()
+        return store
+
+    def descriptor(self, store: _PooledFile, *, create: bool = False) -> File:
+        """Return the store's descriptor; it is valid until another store is used."""
+        if (file := self._unsynced.get(store)) is not None:
+            return file
+        if (file := self._synced.get(store)) is not None:
+            self._synced.move_to_end(store)
+            return file
+        if len(self._synced) + len(self._unsynced) >= self._open_max:
+            self._synced.popitem(last=False)[1].close()
+        file = self._synced[store] = self._files.open(store.path, create=create)
+        return file
+
+    def can_write(self, store: _PooledFile) -> bool:
+        """Return whether `writable` needs no fsync for this store."""
+        return store in self._unsynced or len(self._unsynced) < self._open_max // 2
+
+    def writable(self, store: _PooledFile) -> File:
+        """Return the store's descriptor, which stays open until `mark_synced` or `release`."""
+        if (file := self._unsynced.get(store)) is not None:
+            self._unsynced.move_to_end(store)
+            return file
+        if not self.can_write(store):
+            next(iter(self._unsynced)).sync()
+        self.descriptor(store)
+        file = self._unsynced[store] = self._synced.pop(store)
+        return file
+
+    def mark_synced(self, store: _PooledFile) -> None:
+        if (file := self._unsynced.pop(store, None)) is not None:
+            self._synced[store] = file
+
+    def release(self, store: _PooledFile) -> None:
+        self.mark_synced(store)
+        if (file := self._synced.pop(store, None)) is not None:
+            file.close()
+
+
+class _PooledFile:
+    """A `File` that borrows its descriptor from the pool."""
+
+    __slots__ = ("_deferred", "_failure", "_pool", "disk_size", "path")
+
+    def __init__(self, pool: StorePool, path: str) -> None:
+        self.path = path
+        self.disk_size = 0
+        """The size of the file without the deferred appends, which follow there."""
+        self._pool = pool
+        self._deferred = bytearray()
+        self._failure: OSError | None = None
+        """The error of a failed sync, which another store's write may have asked for."""
+
+    def size(self) -> int:
+        return self.disk_size + len(self._deferred)
+
+    def read_at(self, position: int, length: int) -> bytes:
+        start = position - self.disk_size
+        if not self._deferred or start + length <= 0:
+            return self._pool.descriptor(self).read_at(position, length)
+        if start >= 0:
+            return bytes(self._deferred[start : start + length])
+        head = self._pool.descriptor(self).read_at(position, -start)
+        return head + self._deferred[: start + length] if len(head) == -start else head
+
+    def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
+        pool, length = self._pool, sum(map(len, buffers))
+        if (
+            not pool.can_write(self)
+            and position == self.size()
+            and len(self._deferred) + length <= STORE_DEFERRED_BYTES_MAX
+            and pool.deferred_bytes + length <= DEFERRED_BYTES_MAX
+        ):
+            for buffer in buffers:
+                self._deferred += buffer
+            pool.deferred_bytes += length
+            return
+        self._flushed(pool.writable(self)).write_at(position, buffers)
+        self.disk_size = max(self.disk_size, position + length)
+
+    def truncate(self, size: int) -> None:
+        self._flushed(self._pool.writable(self)).truncate(size)
+        self.disk_size = size
+
+    def sync(self) -> None:
+        if self._failure is not None:
+            raise self._failure
+        try:
+            self._flushed(self._pool.descriptor(self)).sync()
+        except OSError as error:
+            self._failure = error
+            raise
+        finally:
+            self._pool.mark_synced(self)
+
+    def map(self, length: int) -> memoryview:
+        return self._flushed(self._pool.writable(self)).map(length)
+
+    def close(self) -> None:
+        self._drop_deferred()
+        self._pool.release(self)
+
+    def _flushed(self, file: File) -> File:
+        """Write the deferred appends to `file`, and return it."""
+        if self._deferred:
+            file.write_at(self.disk_size, [self._deferred])
+            self.disk_size += len(self._deferred)
+            self._drop_deferred()
+        return file
+
+    def _drop_deferred(self) -> None:
+        self._pool.deferred_bytes -= len(self._deferred)
+        self._deferred = bytearray()
