@@ -7,6 +7,7 @@ command begins again.
 
 from __future__ import annotations
 
+import posixpath
 from collections import defaultdict, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -54,6 +55,7 @@ def build(
     """
     building = f"{path}/{BUILDING}"
     files.make_folder(path)
+    files.sync_folder(posixpath.dirname(posixpath.normpath(path)) or ".")
     with closing(files.lock(f"{path}/{LOCK_NAME}")):
         _clear(files, path)
         with DataFolder.open(building, node, files) as folder:
