@@ -70,7 +70,7 @@ def _watched(
         if (refusal := _unreached(stream, condition, part_index)) is not None:
             raise refusal
         start = condition.after + 1
-        query = searches.query(stream, condition.items, start=start)
+        query = searches.query(stream, condition.items, start=start).as_condition()
         checked_to = stream.next_offset
         watch = Watch(stream, query.accepts, checked_to, part_index, query.may_be_in)
         yield watch, query, range(start, checked_to)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...storage.batches.batch import BODY_BYTES_MAX
+from ...storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
 from ...storage.batches.codec import CODEC_KAFKA, unpack
 from ...storage.batches.record import decode_rows, row_size
 from ..errors import RecordTooLarge
@@ -29,6 +29,12 @@ def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge
 
 
 def _refusal(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
+    if append.codec == CODEC_KAFKA and append.record_bytes_max > BATCH_BYTES_MAX:
+        detail = (
+            "the batch is too large when decompressed: a topic that is compacted or has a secondary"
+            f" index takes {BODY_BYTES_MAX} bytes of records at most"
+        )
+        return RecordTooLarge(detail, limit_bytes=BODY_BYTES_MAX)
     if append.codec == CODEC_KAFKA:
         detail = (
             f"a Kafka batch of {append.record_bytes_max} bytes: max.message.bytes is {limit_bytes}"

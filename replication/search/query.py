@@ -7,7 +7,7 @@ from typing import Final
 
 from ...storage.batches.record import StoredRecord
 from ...storage.indexes.leapfrog import Items
-from ...storage.indexes.values import TEXT, Source, Value, encode
+from ...storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, Source, Value, encode
 from ..indexes.filter_content import FilterContent
 from ..indexes.tree_content import TreeContent
 from .parts import Reader, index_newest
@@ -38,6 +38,12 @@ class Term:
         else:
             self._needles += source.escapes
 
+    def include_unknown(self) -> None:
+        """Match the placeholders of undecodable records too."""
+        self.values |= {UNKNOWN}
+        self.points.append(encode(UNKNOWN))
+        self._needles.append(UNKNOWN_NEEDLE)
+
     def may_be_in(self, body: bytes) -> bool:
         """Return False if a batch with this uncompressed body certainly has no match."""
         return any(map(body.__contains__, self._needles))
@@ -51,6 +57,13 @@ class Query:
         # People write the common term first, a type before a tag; the rare one rules out more.
         self._items = [item[::-1] for item in items]
         self._times = times
+
+    def as_condition(self) -> Query:
+        """Make this query match every record that may match, also an undecodable one; return it."""
+        for item in self._items:
+            for term in item:
+                term.include_unknown()
+        return self
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""

@@ -37,7 +37,7 @@ WARN_FROM_RECORDS: Final = 1_000
 """Records that a read by key may have to scan before the missing index is worth a warning."""
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
-_MAPPED_SEEKS: Final = 8
+_MAPPED_SEEKS: Final = 16
 """Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
 _NEEDLE_BATCHES: Final = 8
 """Newest batches whose bytes a condition searches, rather than have the indexes decode them."""

@@ -20,8 +20,8 @@
 `parse_kafka_batch` checks the header and checksum of a client's batch. `unpack_kafka` converts it
 to the native body of the same records, so that every reader of records can read it. Undecodable
 records under a good checksum were sent that way and are not damage: each reads as a record without
-key and value, whose header `cute-unreadable` names the reason. Kafka's consumers get the original
-bytes.
+key and value, whose header `cute-unreadable` names the reason. So do records that exceed the size
+limit once they are converted. Kafka's consumers get the original bytes.
 
 `kafka_batch.py` converts the other way; `node/requests/writes/kafka_appends.py` shows the use.
 """
@@ -62,6 +62,12 @@ _BROKER_TIME: Final = 0b1000
 _TRANSACTIONAL: Final = 0b10000
 _CONTROL: Final = 0b100000
 _RECORD_BYTES_MIN: Final = 7
+_GROWTH_MAX: Final = 16
+"""Upper bound of a native body's size over that of the same records in Kafka's format. Header names
+that are not UTF-8 grow most: ninefold."""
+_DELTA_BYTES_MAX: Final = 5
+"""Bytes that a native row grows by once compaction has left a hole in its batch."""
+_TOO_LARGE: Final = "too large"
 _TIMESTAMPS: Final = 2**63
 _WINDOW_LOG_MAX: Final = 27
 """The largest zstd window, as a power of two: enough for every compression level."""
@@ -222,7 +228,30 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
     else:
         sparse = [(*row, delta) for row, delta in zip(rows, deltas, strict=True)]
         unpacked = encode_sparse_rows(sparse)
-    return unpacked if len(unpacked) <= bytes_max else _unreadable(batch, "too large")
+    return unpacked if len(unpacked) <= bytes_max else _unreadable(batch, _TOO_LARGE)
+
+
+def is_small(batch: KafkaBatch, bytes_max: int) -> bool:
+    """Return whether the records take at most `bytes_max` decompressed; none of them is decoded."""
+    if not batch.compression:
+        return len(batch.data) <= bytes_max
+    try:
+        _records_of(batch, bytes_max)
+    except _Nonsense as error:
+        return str(error) != _TOO_LARGE
+    return True
+
+
+def expands_beyond(batch: KafkaBatch, bytes_max: int) -> bool:
+    """Return whether `unpack_kafka` would find the batch too large, now or after a compaction."""
+    bytes_max -= _DELTA_BYTES_MAX * batch.count + KAFKA_HEADER_SIZE
+    if is_small(batch, bytes_max // _GROWTH_MAX):
+        return False
+    try:
+        rows, _ = _rows_of(batch, _records_of(batch, bytes_max))
+    except _Nonsense as error:
+        return str(error) == _TOO_LARGE
+    return len(encode_rows(rows)) > bytes_max
 
 
 def _unreadable(batch: KafkaBatch, reason: str) -> bytes:
@@ -303,7 +332,7 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
     try:
         return bytes(unpack(packed, bytes_max))
     except UnpacksTooLarge:
-        raise _Nonsense("too large") from None
+        raise _Nonsense(_TOO_LARGE) from None
     except CorruptBatch:
         raise _Nonsense(name) from None
 

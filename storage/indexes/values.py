@@ -11,12 +11,16 @@ JSON array, and `*` in a pointer every element of the array at that place. What 
 as an array of one, so that a condition does not overlook it. A header named `NAME[]` and a member
 named `*` count too, as they did before there were array sources.
 
+A placeholder for a record that cannot be decoded (`batches/kafka.py`) has the value UNKNOWN in
+every source. No search asks for it, and every condition does: such a record may match anything.
+
 Values are ordered null < false < true < numbers < texts. Numbers are compared exactly, whatever
 their size and type; texts (msgpack's binary too) byte by byte. In an index a value is
 
     null, false, true   one byte: 1, 2, 3
     number              4 │ float64, order-preserving, 8 │ what is missing to the exact integer
     text                5 │ bytes, 00 as 00 ff │ 00 00
+    UNKNOWN             one byte: 6
 
 and `memcmp` orders these like the values. A text is cut to TEXT_BYTES_MAX, and an integer beyond
 float64's range to infinity: a search that meets a cut value compares the record itself.
@@ -35,6 +39,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias
 import msgspec
 
 from ...common.headers import HEADER_LIST, from_stored, pairs_of
+from ..batches.kafka import UNREADABLE
 from ..batches.record import StoredRecord
 from .documents import scan, spelled_elements
 
@@ -75,6 +80,10 @@ class Value(NamedTuple):
     exact: Any
     """The number or the bytes; 0 for null, false and true."""
 
+
+UNKNOWN: Final = Value(TEXT + 1, 0)
+UNKNOWN_NEEDLE: Final = UNREADABLE.encode()
+"""Bytes found in every unpacked batch that has a placeholder."""
 
 Find: TypeAlias = Callable[[StoredRecord], Sequence[Value]]
 
@@ -138,22 +147,30 @@ def _source(values: Find, *, is_json: bool, is_array: bool) -> Source:
 def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
     """Return the tree keys for an index on record keys, three times as fast as `_source` would."""
     return [
-        _TEXT_TAG + key + _END + _OFFSET(record.offset)
+        encode(UNKNOWN) + _OFFSET(record.offset)
+        if key is None
+        else _TEXT_TAG + key + _END + _OFFSET(record.offset)
         if len(key) <= TEXT_BYTES_MAX and 0 not in key
         else _TEXT_TAG + escaped(key) + _END + _OFFSET(record.offset)
         for record in records
-        if (key := record.key) is not None
+        if (key := record.key) is not None or (record.value is None and _missing(record))
     ]
+
+
+def _missing(record: StoredRecord) -> Sequence[Value]:
+    """Return the values of a record that has nothing in a source: UNKNOWN for a placeholder."""
+    is_placeholder = record.value is None and record.key is None and UNREADABLE in record.headers
+    return (UNKNOWN,) if is_placeholder else ()
 
 
 def _key(record: StoredRecord) -> Sequence[Value]:
     key = record.key
-    return () if key is None else (Value(TEXT, key),)
+    return _missing(record) if key is None else (Value(TEXT, key),)
 
 
 def _header(name: str, record: StoredRecord) -> Sequence[Value]:
     found = record.headers.get(name)
-    return () if found is None else (Value(TEXT, found.encode()),)
+    return _missing(record) if found is None else (Value(TEXT, found.encode()),)
 
 
 def _header_elements(name: str, record: StoredRecord) -> Sequence[Value]:
@@ -204,7 +221,7 @@ def _parts(pointer: str) -> list[str]:
 def _inside(parts: list[str], record: StoredRecord) -> Sequence[Value]:
     data = record.value
     if not data:
-        return ()
+        return _missing(record)
     try:
         found = [_document(data, parts)]
     except ValueError:

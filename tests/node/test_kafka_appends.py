@@ -22,11 +22,17 @@ from cute_logger.replication.errors import (
 from cute_logger.replication.levels import NEWEST_LEVEL
 from cute_logger.replication.state.producers import TransactionState
 from cute_logger.replication.types import OffsetCommit, Receipt, Transaction
-from cute_logger.storage.batches.batch import parse_batch
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX, parse_batch
 from cute_logger.storage.batches.codec import CODEC_NONE
-from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, UNREADABLE, parse_kafka_batch
+from cute_logger.storage.batches.kafka import (
+    KAFKA_HEADER_SIZE,
+    MESSAGE_TOO_LARGE,
+    UNREADABLE,
+    parse_kafka_batch,
+)
 from cute_logger.storage.batches.kafka_batch import kafka_parts
-from support.kafka_batches import forged, kafka_batch
+from support.kafka import kafka, of, one
+from support.kafka_batches import PACKED, forged, kafka_batch
 
 RECORDS = "/v1/streams/orders/records"
 KEYED = kafka_batch([(1, b"a", b"apples", []), (2, b"b", b"pears", [])])
@@ -201,3 +207,68 @@ async def test_partitions_are_streams_for_http(node) -> None:
     assert names == ["Orders", "Orders@1", "Orders@2"]
     await node.call("DELETE", "/v1/streams/Orders", status=204)
     assert (await node.call("GET", "/v1/streams", status=200))["streams"] == []
+
+
+def expanding(size: int, producer: tuple[int, int, int] = (-1, -1, -1)) -> bytes:
+    """Return a small zstd batch with the key `a` and the id 1, whose values take `size` bytes."""
+    records = [(1, b"a", b'{"id": 1}', []), (1, b"b", bytes(size - 9), [])]
+    plain = kafka_batch(records, producer)
+    return forged(plain, records=PACKED[4](plain[KAFKA_HEADER_SIZE:]), attributes=4)
+
+
+async def produce(node, data: bytes) -> dict[str, object]:
+    async with kafka(node.config.http) as end:
+        asked = {"transactional_id": None, "acks": -1, "timeout_ms": 60_000}
+        return one(
+            (await end.ask("Produce", 8, **asked, topics=of("orders", records=[data])))["topics"]
+        )
+
+
+async def define_index(node, kind: str = "btree") -> None:
+    index = {"kind": kind, "on": "value:/id"}
+    await node.call("PUT", "/v1/streams/orders/indexes/id", status=201, json=index)
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+async def test_a_stream_that_needs_the_records_refuses_a_batch_that_expands_too_far(
+    node, is_compacted: bool
+) -> None:
+    await node.create("orders", **{"cleanup.policy": "compact" if is_compacted else "delete"})
+    if not is_compacted:
+        await define_index(node)
+    # The second fits, but would not with the offsets that compaction adds to its records.
+    for size in BODY_BYTES_MAX + 1, BODY_BYTES_MAX - 25:
+        answer = await produce(node, expanding(size))
+        assert answer["error"] == MESSAGE_TOO_LARGE
+        assert "too large when decompressed" in answer["message"]
+    assert (await produce(node, expanding(BODY_BYTES_MAX - 200)))["offset"] == 0
+    assert (await node.read("orders", limit=1))["records"][0]["key"] == "a"
+
+
+async def test_a_duplicate_of_such_a_batch_from_before_the_index_gets_its_offset(orders) -> None:
+    async with kafka(orders.config.http) as end:
+        told = await end.ask("InitProducerId", 1, transactional_id=None, transaction_ms=60_000)
+    data = expanding(BODY_BYTES_MAX + 1, (told["producer_id"], told["producer_epoch"], 0))
+    assert (await produce(orders, data))["offset"] == 0
+    await define_index(orders)
+    answer = await produce(orders, data)
+    assert (answer["error"], answer["offset"]) == (0, 0)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+async def test_no_condition_holds_over_records_that_cannot_be_decoded(orders, is_large) -> None:
+    await orders.append("orders", "first")
+    await produce(orders, expanding(BODY_BYTES_MAX + 1) if is_large else NONSENSE)
+    await define_index(orders)
+
+    def body(after: int, name: str) -> dict[str, object]:
+        conditions = {
+            "no_match": {"index": "id", "eq": 1, "after": after},
+            "unchanged": {"key": "a", "since": after},
+        }
+        return {"records": [{"value": "v"}], "if": {name: conditions[name]}}
+
+    for name in "no_match", "unchanged":
+        problem = await orders.refused("POST", RECORDS, "condition_failed", json=body(-1, name))
+        assert problem["actual"] == 1
+        await orders.call("POST", RECORDS, status=200, json=body(2, name))

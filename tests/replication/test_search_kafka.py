@@ -13,6 +13,7 @@ from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.types import AskedTerm
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, UNREADABLE
+from cute_logger.storage.batches.record import Record
 from support.indexed import Indexed
 from support.kafka_batches import PACKED, forged, kafka_batch
 
@@ -79,3 +80,25 @@ def test_a_batch_with_one_undecodable_record_has_only_placeholders(node: Indexed
     node.define("bad", "btree", on)
     node.settle()
     assert node.find("bad", Asked(eq=b"records"), limit=1) == [*range(20)]
+
+
+@pytest.mark.parametrize("kind", ["btree", "bloom"])
+@pytest.mark.parametrize("on", ["key", "header:h", "header:h[]", "value:/a", "value:/a/*"])
+def test_a_condition_meets_placeholders_by_scan_filter_and_tree(
+    node: Indexed, kind: str, on: str
+) -> None:
+    data = kafka_batch([(1, b"k", b"v", [])] * 20)
+    node.append(Record(bytes(1 << 20)))
+    node.append_kafka(forged(data, attributes=4))
+    for _ in range(2):
+        node.append(Record(bytes(1 << 20)))
+    node.define("other", kind, on)
+    for _ in "not indexed yet", "indexed":
+        for index in "other", None:
+            items = [[AskedTerm(index, [(b"x", "text")])]]
+            assert node.first_match(items, -1) == 1
+            assert node.first_match(items, 20) is None
+        node.settle()
+        assert node.find("other", Asked(eq=b"x")) == []
+    if kind == "btree":
+        assert node.find("other", Asked(lt=b"x")) == []

@@ -172,7 +172,7 @@ class Indexed:
 
     def first_match(self, items: AskedItems, after: int) -> int | None:
         """Offset of the record that breaks a condition."""
-        query, end = self.searches.query(self.stream, items), self.stream.next_offset
+        query, end = self.searches.query(self.stream, items).as_condition(), self.stream.next_offset
         return drive(self.searches.first_match(self.stream, query, range(after + 1, end)))
 
     def newest(self, key: bytes, as_of: int | None = None) -> StoredRecord:

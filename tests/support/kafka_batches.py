@@ -44,7 +44,7 @@ def kafka_batch(
         producer_id=producer_id,
         producer_epoch=epoch,
         base_sequence=sequence,
-        batch_size=1 << 24,
+        batch_size=1 << 25,
     )
     for number, (timestamp, key, value, headers) in enumerate(records):
         assert builder.append(number, timestamp, key, value, headers)

@@ -16,9 +16,11 @@ from ....storage.batches.kafka import (
     MESSAGE_TOO_LARGE,
     KafkaBatch,
     header_of,
+    is_small,
     parse_kafka_batch,
 )
 from ...requests.problems import Problem
+from ...requests.writes.compression import INLINE_BYTES_MAX
 from ...requests.writes.kafka_appends import kafka_append, keyless_in
 from ..calls import Call, Outcome
 from ..late_requests import Channel
@@ -138,11 +140,16 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
 async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
     """Return the batch's append; on a thread if many records have to be decoded."""
     context = call.broker.context
-    config = context.live_replica().reads.stream_config(stream)
-    if not compacts(config) or (not batch.compression and batch.count <= _INLINE_RECORDS):
-        return kafka_append(stream, batch, config)
+    reads = context.live_replica().reads
+    config, is_indexed = reads.stream_config(stream), bool(reads.find(stream).indexes)
+    if compacts(config):
+        is_quick = not batch.compression and batch.count <= _INLINE_RECORDS
+    else:
+        is_quick = not is_indexed or is_small(batch, INLINE_BYTES_MAX)
+    if is_quick:
+        return kafka_append(stream, batch, config)  # an indexed one is too small to need the check
     async with context.unpacking:
-        return await asyncio.to_thread(kafka_append, stream, batch, config)
+        return await asyncio.to_thread(kafka_append, stream, batch, config, is_indexed=is_indexed)
 
 
 class _Produced:

@@ -14,23 +14,30 @@ from __future__ import annotations
 from ....replication.state.dedupe import kafka_digest
 from ....replication.state.settings import compacts
 from ....replication.types import Append, ProducerStamp, StreamConfig
-from ....storage.batches.batch import BODY_BYTES_MAX
+from ....storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
 from ....storage.batches.codec import CODEC_KAFKA, unpack
-from ....storage.batches.kafka import NO_TIMESTAMP, KafkaBatch
+from ....storage.batches.kafka import NO_TIMESTAMP, KafkaBatch, expands_beyond
 from ....storage.batches.record import decode_rows
 
 
-def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append:
+def kafka_append(
+    stream: str, batch: KafkaBatch, config: StreamConfig, *, is_indexed: bool = False
+) -> Append:
     """Return the append of a batch to a stream with these settings.
 
     A compacted stream takes no record without a key, so there each record is decoded, 2 µs each;
     elsewhere none is. `max.message.bytes` is the size of the batch, as with Kafka. Its producer's
     sequence is checked when it is appended, except in a transaction, where that is done when it
     is held.
+
+    Compaction and secondary indexes need the records, so for them a batch that expands beyond the
+    size limit counts as larger than any `max.message.bytes`. The replica then refuses it, unless it
+    is a duplicate.
     """
     # What clients write for a base offset means nothing.
     body = b"".join((bytes(8), memoryview(batch.data)[8:]))
-    keyless = len(keyless_in(body)) if compacts(config) else 0
+    is_too_large = (is_indexed or compacts(config)) and expands_beyond(batch, BODY_BYTES_MAX)
+    keyless = len(keyless_in(body)) if compacts(config) and not is_too_large else 0
     producer = None
     if batch.producer_id >= 0 and not batch.is_transactional:
         producer = ProducerStamp(batch.producer_id, batch.producer_epoch, batch.base_sequence)
@@ -38,7 +45,7 @@ def kafka_append(stream: str, batch: KafkaBatch, config: StreamConfig) -> Append
         stream=stream,
         body=body,
         count=batch.count,
-        record_bytes_max=len(body),
+        record_bytes_max=BATCH_BYTES_MAX + 1 if is_too_large else len(body),
         producer=producer,
         max_timestamp=None if batch.max_timestamp == NO_TIMESTAMP else batch.max_timestamp,
         codec=CODEC_KAFKA,
