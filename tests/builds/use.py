@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from importlib.metadata import version
 from typing import Any
 
 from cute_logger.client import (
@@ -38,8 +39,10 @@ async def write(client: AsyncClient, stream: str) -> None:
 async def read(client: AsyncClient, stream: str) -> None:
     assert [each.offset for each in await client.read(stream, offset=2, limit=3)] == [2, 3, 4]
     assert [each.offset async for each in client.read_iter(stream, 0)] == list(range(15))
-    for index, term, offsets in (("by-user", "u1", [1, 4, 7]), ("by-id", 5, [5])):
-        pages = client.search_pages(stream, index, eq=str(term))
+    # From 0.3.0 on "5" is a string. Both earlier releases call themselves 0.1.0.
+    five = "5" if version("cute-logger-cluster") == "0.1.0" else 5
+    for index, term, offsets in (("by-user", "u1", [1, 4, 7]), ("by-id", five, [5])):
+        pages = client.search_pages(stream, index, eq=term)
         assert [each.offset async for page in pages for each in page.records] == offsets
     assert (await client.get(stream, "k1")).offset == 7
     tail: Any = client.tail(stream, 12)

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 from support.processes import ProcessCluster
 
 PROGRAM = Path(__file__).parents[1] / "builds" / "use.py"
@@ -18,7 +18,7 @@ def test_earlier_clients_are_served(tmp_path: Path) -> None:
     node.start()
     try:
         asyncio.run(node.leader())
-        for build in (LEVEL_1, LEVEL_5):
+        for build in (LEVEL_1, LEVEL_5, LEVEL_6):
             name = build.name.partition(".")[0]
             command = [*command_of(build, tmp_path / name), sys.executable, "-P", str(PROGRAM)]
             done = subprocess.run([*command, node.urls[0], name], capture_output=True, check=False)

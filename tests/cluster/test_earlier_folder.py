@@ -6,11 +6,12 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
-from data_folders import busy, level_5
+from data_folders import busy, level_5, level_6
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
 from support.data_folders import copied, facts_of
+from support.kafka import kafka
 from support.processes import ProcessCluster
 
 
@@ -27,5 +28,24 @@ async def test_it_holds_what_it_held(
             assert await facts(client) == facts_of(name)
             await busy.write(client, 20)
             assert (await client.cluster()).feature_level == NEWEST_LEVEL
+    finally:
+        node.stop()
+
+
+async def test_folder_of_0_3_0_keeps_its_indexes_kafka_group_and_open_transaction(
+    tmp_path: Path,
+) -> None:
+    node, kept = ProcessCluster(tmp_path, 1), facts_of("level-6")
+    copied("level-6", tmp_path).rename(node.data_of("n1"))
+    assert any((node.data_of("n1") / "indexes").rglob("data.mdb"))
+    node.start()
+    try:
+        await node.leader()
+        async with AsyncClient(node.urls) as client, kafka(("127.0.0.1", node.http["n1"])) as end:
+            assert (await end.ask("Heartbeat", **kept["member"]))["error"] == 0
+            assert await level_6.facts(client) == kept["said"]
+            await level_6.commit_large(end, kept["producer"])
+            assert [each.value async for each in client.read_iter("open")] == level_6.LARGE
+            await busy.write(client, 30)
     finally:
         node.stop()

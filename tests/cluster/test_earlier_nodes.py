@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger import Client, TxAppend, TxCommit
-from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 from support.processes import ProcessCluster, Site
 
 
@@ -26,7 +26,7 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
         cluster.stop()
 
 
-@pytest.mark.parametrize("build", [LEVEL_1, LEVEL_5], ids=["0.1.0", "0.2.0"])
+@pytest.mark.parametrize("build", [LEVEL_1, LEVEL_5, LEVEL_6], ids=["0.1.0", "0.2.0", "0.3.0"])
 def test_the_answers_of_a_released_node_are_understood(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"
@@ -44,7 +44,7 @@ def test_the_answers_of_a_released_node_are_understood(log: Client, build: Path)
     assert (done.appends[0].first_offset, done.commits[0].offset) == (1, 1)
     assert [each.offset for group in log.groups() for each in group.streams] == [1]
 
-    if build == LEVEL_5:  # 0.1.0 has no jobs and no tokens
+    if build != LEVEL_1:  # 0.1.0 has no jobs and no tokens
         with log.work("s", group="w") as worker, next(worker) as job:
             assert job.record.offset in [each.offset for each in log.jobs("s", "w")]
         assert log.create_token("t", "read", bytes_per_s=1000)

@@ -14,7 +14,7 @@ import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
-from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
@@ -53,7 +53,8 @@ class MixedCluster(ProcessCluster):
 @pytest.fixture(scope="module")
 def commands(tmp_path_factory: pytest.TempPathFactory) -> Mapping[Path, tuple[str, ...]]:
     """Command prefixes by earlier build. Each is unpacked, and so compiled, only once."""
-    return {each: command_of(each, tmp_path_factory.mktemp("build")) for each in (LEVEL_1, LEVEL_5)}
+    builds = LEVEL_1, LEVEL_5, LEVEL_6
+    return {each: command_of(each, tmp_path_factory.mktemp("build")) for each in builds}
 
 
 @pytest.fixture
@@ -104,7 +105,7 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
 
 @pytest.mark.parametrize(
     ("build", "level", "version"),
-    [(LEVEL_1, FIRST_LEVEL, "0.1.0"), beyond_sample(LEVEL_5, 5, "0.2.0")],
+    [(LEVEL_1, FIRST_LEVEL, "0.1.0"), beyond_sample(LEVEL_5, 5, "0.2.0"), (LEVEL_6, 6, "0.3.0")],
 )
 async def test_upgraded_node_by_node_and_back_and_again(
     make: Callable[..., MixedCluster], build: Path, level: int, version: str
@@ -130,6 +131,10 @@ async def test_upgraded_node_by_node_and_back_and_again(
                 assert await level_of(cluster.url(name)) in (None, level)
             await history.wait_acknowledged(len(history.acknowledged) + 50)
         await until_level(cluster, NEWEST_LEVEL)
+        if level == NEWEST_LEVEL:  # the level was not raised, so a rollback remains possible
+            cluster.downgrade("n1")
+            await cluster.restart("n1")
+            await history.wait_acknowledged(len(history.acknowledged) + 50)
     assert "refused a connection" not in cluster.log_of("n3"), "it was sent what it cannot read"
 
 
@@ -175,7 +180,13 @@ async def test_texts_like_numbers_are_texts_to_either_build(
 
 @pytest.mark.parametrize(
     ("build", "leader", "behind"),
-    [(LEVEL_1, "n1", "n3"), beyond_sample(LEVEL_1, "n3", "n1"), (LEVEL_5, "n3", "n1")],
+    [
+        (LEVEL_1, "n1", "n3"),
+        beyond_sample(LEVEL_1, "n3", "n1"),
+        (LEVEL_5, "n3", "n1"),
+        beyond_sample(LEVEL_6, "n3", "n1"),
+        beyond_sample(LEVEL_6, "n1", "n3"),
+    ],
 )
 async def test_a_snapshot_is_fetched_from_the_other_build(
     make: Callable[..., MixedCluster], build: Path, leader: str, behind: str

@@ -98,35 +98,39 @@ async def facts(client: AsyncClient) -> dict[str, Any]:
     }
 
 
-async def make(scratch: Path) -> None:
-    node = ProcessCluster(scratch, 1, busy.SETTINGS)
-    earlier = command_of(LEVEL_5, scratch / "build")
-    secret = scratch / "root-token"
+async def fill(node: ProcessCluster, earlier: tuple[str, ...]) -> None:
+    """Start the node with the command prefix `earlier`, and write all of the above."""
+    secret = node.folder / "root-token"
     secret.write_text(ROOT_TOKEN)
     secret.chmod(0o600)
     node.variables["CUTE_TOKEN"] = ROOT_TOKEN
     guarded = replace(node.sites["n1"], prefix=(*earlier, f"CUTE_ROOT_TOKEN_FILE={secret}"))
+    node.sites["n1"] = guarded
+    node.start()
+    await node.leader()
+    async with AsyncClient(node.urls, token=ROOT_TOKEN) as client:
+        await act(client)
+    node.signal(signal.SIGTERM)
+    node.processes["n1"].wait(60)
+    node.sites["n1"] = replace(guarded, prefix=earlier)
+    node.start()
+    await node.leader()
+    async with AsyncClient(node.urls) as client:
+        for name in ("invoices", "failed"):
+            await client.create_stream(name)
+        await busy.fill(client)
+        await busy.write(client, 10)
+        await client.alter_stream("orders", {"retention.ms": "3650d"})
+        await client.trim("orders", 0)
+    await work(node.urls[0])
+    async with kafka(("127.0.0.1", node.http["n1"])) as end:
+        await send(end)
+
+
+async def make(scratch: Path) -> None:
+    node = ProcessCluster(scratch, 1, busy.SETTINGS)
     try:
-        node.sites["n1"] = guarded
-        node.start()
-        await node.leader()
-        async with AsyncClient(node.urls, token=ROOT_TOKEN) as client:
-            await act(client)
-        node.signal(signal.SIGTERM)
-        node.processes["n1"].wait(60)
-        node.sites["n1"] = replace(guarded, prefix=earlier)
-        node.start()
-        await node.leader()
-        async with AsyncClient(node.urls) as client:
-            for name in ("invoices", "failed"):
-                await client.create_stream(name)
-            await busy.fill(client)
-            await busy.write(client, 10)
-            await client.alter_stream("orders", {"retention.ms": "3650d"})
-            await client.trim("orders", 0)
-        await work(node.urls[0])
-        async with kafka(("127.0.0.1", node.http["n1"])) as end:
-            await send(end)
+        await fill(node, command_of(LEVEL_5, scratch / "build"))
         async with AsyncClient(node.urls) as client:
             said = await facts(client)
         node.kill()

@@ -45,7 +45,7 @@ from cute_logger.replication.state.tokens import Token
 from cute_logger.replication.types import LeasedJobs, ReturnedJobs
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
-from support.builds import LEVEL_1, LEVEL_5, command_of
+from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 
 HOUR_MS = 3_600_000
 APPLY = Path(__file__).parents[1] / "builds" / "apply.py"
@@ -216,7 +216,7 @@ class Life:
         return {name: self._random.choice(SETTINGS[name]) for name in names}
 
 
-@pytest.mark.parametrize(("build", "level"), [(LEVEL_1, FIRST_LEVEL), (LEVEL_5, 5)])
+@pytest.mark.parametrize(("build", "level"), [(LEVEL_1, FIRST_LEVEL), (LEVEL_5, 5), (LEVEL_6, 6)])
 def test_the_same_entries_make_the_same_state(tmp_path: Path, build: Path, level: int) -> None:
     lives = [Life(seed, level) for seed in range(60)]
     packed = msgpack.packb([(life.entries, life.checkpoint()) for life in lives])

@@ -5,8 +5,9 @@
     git archive --prefix=cute_logger/ COMMIT client node replication storage \
         ':!*.md' ':!replication/sim' ':!node/cli/bench*' | xz -9e
 
-with `c6088e5` for 0.1.0, the last build before there were feature levels, and `cd6838a` for 0.2.0,
-which has level 5; of that one also without `node/page` and `node/cli/{health,copies,certs}`.
+with `c6088e5` for 0.1.0, the last build before there were feature levels, `cd6838a` for 0.2.0,
+which has level 5, and `e6792969` for 0.3.0, which has level 6. From 0.2.0 on they are without
+`node/page` and `node/cli/{health,certs}`; from 0.3.0 on with `__init__.py` and `common`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,9 @@ from pathlib import Path
 _BUILDS = Path(__file__).parents[1] / "builds"
 LEVEL_1 = _BUILDS / "level-1.tar.xz"
 LEVEL_5 = _BUILDS / "level-5.tar.xz"
+LEVEL_6 = _BUILDS / "level-6.tar.xz"
+_CLAIMED_VERSIONS = {LEVEL_1: "0.1.0", LEVEL_5: "0.1.0", LEVEL_6: "0.3.0"}
+"""The version in each build's package metadata."""
 
 
 def command_of(build: Path, folder: Path) -> tuple[str, ...]:
@@ -25,7 +29,8 @@ def command_of(build: Path, folder: Path) -> tuple[str, ...]:
         archive.extractall(folder, filter="data")
     # Without it Python takes the installed package instead.
     (folder / "cute_logger" / "__init__.py").touch()
-    about = folder / "cute_logger_cluster-0.1.0.dist-info"  # what both call themselves
+    version = _CLAIMED_VERSIONS[build]
+    about = folder / f"cute_logger_cluster-{version}.dist-info"
     about.mkdir()
-    (about / "METADATA").write_text("Name: cute-logger-cluster\nVersion: 0.1.0\n")
+    (about / "METADATA").write_text(f"Name: cute-logger-cluster\nVersion: {version}\n")
     return "env", f"PYTHONPATH={folder}"

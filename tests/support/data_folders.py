@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
+import tarfile
 from pathlib import Path
 from typing import Any, Final
 
@@ -11,8 +12,20 @@ COMMITTED: Final = Path(__file__).parents[1] / "data_folders"
 
 
 def copied(name: str, folder: Path) -> Path:
-    """Return a copy of a committed folder, made in `folder`."""
+    """Return a copy of a committed folder, or of a packed one, made in `folder`."""
+    if (packed := COMMITTED / f"{name}.tar.xz").exists():
+        with tarfile.open(packed) as archive:
+            archive.extractall(folder, filter="data")
+        return folder / name
     return Path(shutil.copytree(COMMITTED / name, folder / name))
+
+
+def commit(name: str, folder: Path, facts: object) -> None:
+    """Pack `folder` for `copied`, and store `facts` for `facts_of`."""
+    with tarfile.open(COMMITTED / f"{name}.tar.xz", "w:xz") as archive:
+        archive.add(folder, name)
+    text = json.dumps(facts, separators=(",", ":"), ensure_ascii=False)
+    (COMMITTED / f"{name}.json").write_text(text + "\n")
 
 
 def facts_of(name: str) -> Any:
