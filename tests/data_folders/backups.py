@@ -1,0 +1,99 @@
+"""Backups that the released builds made with their own `cute backup create`.
+
+`backups-VERSION.tar.xz` has two backups in `backups/`, and the folder of their node in `n1/`. In
+both backups the newest segment of `vault`, an idle compacted stream, is empty. For 0.3.0 so is that
+of `large`, which ends with a large Kafka transaction. `backups-VERSION.json` is what the node said
+it holds at each backup.
+
+    PYTHONPATH=tests python -m data_folders.backups VERSION
+
+made both, with the build in `tests/builds`. They stay as they are: every later build restores them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+import sys
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+from zlib import crc32
+
+from cute_logger.client import AsyncClient, Record
+from support.builds import LEVEL_5, LEVEL_6, command_of
+from support.data_folders import commit
+from support.kafka import kafka
+from support.processes import CUTE, ProcessCluster
+
+from . import busy, level_6
+
+BUILDS: Final = {"0.2.0": LEVEL_5, "0.3.0": LEVEL_6}
+TWO_YEARS_AGO: Final = """
+import time
+now_ns = time.time_ns
+time.time_ns = lambda: now_ns() - 730 * 86_400 * 10**9
+time.time = lambda: time.time_ns() / 10**9
+"""
+"""A `sitecustomize` that makes the backups old enough for `--keep` from the first day."""
+
+
+async def records_of(client: AsyncClient, stream: str) -> list[list[Any]]:
+    """Return each record's offset, timestamp, key, checksum of its value, and headers."""
+    return [
+        [r.offset, r.timestamp, (r.key or b"").decode(), crc32(r.value or b""), dict(r.headers)]
+        async for r in client.read_iter(stream)
+    ]
+
+
+async def facts(client: AsyncClient) -> dict[str, Any]:
+    """What the node says it holds, without the system streams."""
+    streams = [each for each in await client.streams() if not each.name.startswith("_")]
+    return {
+        "settings": {each.name: dict(each.config) for each in streams},
+        "records": {each.name: await records_of(client, each.name) for each in streams},
+        "groups": {
+            group.name: [[each.stream, each.offset] for each in group.streams]
+            for group in await client.groups()
+        },
+        "found": [each.offset async for each in client.search("orders", "by-user", eq="u1")],
+    }
+
+
+async def make(scratch: Path, version: str) -> None:
+    kept = scratch / "kept"
+    node = ProcessCluster(scratch, 1, busy.SETTINGS)
+    earlier = command_of(BUILDS[version], scratch / "build")
+    (scratch / "build" / "sitecustomize.py").write_text(TWO_YEARS_AGO)
+    node.sites["n1"] = replace(node.sites["n1"], prefix=earlier, data=kept)
+    create = [*earlier, *CUTE, "backup", "create", str(kept / "backups"), "--server", node.urls[0]]
+    said = []
+    node.start()
+    try:
+        await node.leader()
+        async with AsyncClient(node.urls) as client:
+            idle = {"cleanup.policy": "compact", "max.compaction.lag.ms": 500}
+            await client.create_stream("vault", idle)
+            for name in ("orders", "invoices", "unused"):
+                await client.create_stream(name)
+            await client.create_index("orders", "by-user", "header:user")
+            for first in (0, 10):
+                if version != "0.2.0":
+                    await client.produce("large", "before a transaction", create=True)
+                    async with kafka(("127.0.0.1", node.http["n1"])) as end:
+                        await level_6.commit_large(end, await level_6.write_large(end, "large"))
+                for number in (first, first, first + 1, first + 2):
+                    await client.produce("vault", Record(b"secret", b"k%d" % number))
+                await busy.write(client, first)
+                await asyncio.sleep(5)  # `vault` is sealed and compacted, and a checkpoint taken
+                await asyncio.to_thread(subprocess.run, create, check=True)
+                said.append(await facts(client))
+    finally:
+        node.stop()
+    commit(f"backups-{version}", kept, said)
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as scratch:
+        asyncio.run(make(Path(scratch), sys.argv[1]))
