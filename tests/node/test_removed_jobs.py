@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -12,6 +13,8 @@ from cute_logger.client import AsyncClient, Client, Gap, Record, RemovedJobs
 from cute_logger.node.cli.health.findings import Survey, diagnose
 from cute_logger.replication import replica
 from cute_logger.replication.state.jobs.removed import RECENT_MAX, RECENT_S, RemovalReports
+
+from .conftest import leading, node_config
 
 JOBS = "/v1/groups/g/streams/jobs/jobs"
 LATER = {"cute-not-before": "2999-01-01T00:00:00Z"}
@@ -176,6 +179,34 @@ async def test_worker_goes_on_after_raising_a_gap(node: Any, log: AsyncClient) -
                     assert (job.record.value, job.attempt) == (b"c", 1)
 
     await asyncio.to_thread(work)
+
+
+async def test_abandoned_poll_does_not_swallow_the_report(node: Any, log: AsyncClient) -> None:
+    await log.create_stream("jobs")
+    await log.produce("jobs", Record(b"reminder", headers=LATER))
+    await ask(node, take=1)
+    poll = asyncio.ensure_future(ask(node, take=1, wait_ms=60_000))
+    await node.until(lambda: node.replica.jobs.has_workers("g"))
+    poll.cancel()
+    await node.until(lambda: not node.replica.jobs.has_workers("g"))
+    await log.trim("jobs", 1)
+    assert removed_in(await ask(node, take=1)) == [("trimmed", 0, 1, 1)]
+
+
+async def test_cluster_status_hides_removals_from_tokens_of_other_streams(tmp_path: Path) -> None:
+    secret = tmp_path / "root-token"
+    secret.write_text(root := "0123456789abcdef" * 4)
+    secret.chmod(0o600)
+    async with leading(node_config(tmp_path, root_token_file=str(secret))) as node:
+        node.http.headers["Authorization"] = f"Bearer {root}"
+        async with AsyncClient([node.config.http_url], token=root) as log:
+            await log.produce("jobs", "a", create=True)
+            await ask(node, take=1)
+            await log.trim("jobs", 1)
+            assert (await log.cluster()).removed_jobs
+            token = await log.create_token("till", "read", streams=["orders"])
+        async with AsyncClient([node.config.http_url], token=token) as till:
+            assert not (await till.cluster()).removed_jobs
 
 
 def test_reports_are_bounded_and_expire() -> None:
