@@ -15,7 +15,7 @@ from ...storage.batches.kafka import kept_kafka_batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
 from ...storage.indexes.leapfrog import Run
-from ...storage.indexes.tree_entries import OFFSET_SIZE, split
+from ...storage.indexes.tree_entries import OFFSET_SIZE
 from ...storage.indexes.value_tree import Witness
 from ...storage.indexes.values import Source
 
@@ -52,20 +52,20 @@ class Newest:
         """Take the sorted entries of the records in `[start, end)`; any before those are gone."""
         if end <= self.end:
             return
-        if start < self.end:
-            entries = [each for each in entries if split(each).offset >= self.end]
         runs = list(self.runs)
+        if start < self.end:  # a search has added some of them; its runs are the short ones
+            runs = [run if run.end <= start else _below(run, start) for run in runs]
         # Each run is at least twice as long as the next, so a look-up has few to bisect.
         while runs and len(runs[-1].entries) <= 2 * len(entries) <= _MERGED_MAX:
             entries = sorted([*runs.pop().entries, *entries])
         self.runs, self.end = (*runs, Run(end, entries)), end
 
-    def add_batches(self, batches: Sequence[Batch]) -> None:
-        """Take the records from `end` on, as far as that is cheap."""
+    def add_batches(self, batches: Sequence[Batch], bytes_max: int) -> None:
+        """Take the records from `end` on, up to `bytes_max` decompressed bytes."""
         if sum(len(run.entries) for run in self.runs) > ENTRIES_MAX:
             return
         records: list[StoredRecord] = []
-        end, room = self.end, STEP_BYTES
+        end, room, witness = self.end, bytes_max, self._witness
         for batch in batches:
             if batch.next_offset <= end:
                 continue
@@ -82,8 +82,12 @@ class Newest:
             except CorruptBatch:  # also if it unpacks to too much
                 break
             end, room = batch.next_offset, room - len(body)
-            self._witness = batch.term, batch.index
-        entries = sorted(self._source.entries(records))
+            witness = batch.term, batch.index
+        try:
+            entries = sorted(self._source.entries(records))
+        except Exception:  # the search scans these records, and the indexer reports the error
+            return
+        self._witness = witness
         self._added += entries
         self.add(self.end, end, entries)
 
@@ -100,3 +104,8 @@ class Newest:
         """Drop the runs that the tree has now."""
         self.runs = tuple(run for run in self.runs if run.end > through)
         self.end = max(self.end, through)
+
+
+def _below(run: Run, offset: int) -> Run:
+    end = offset.to_bytes(OFFSET_SIZE)
+    return Run(offset, [each for each in run.entries if each[-OFFSET_SIZE:] < end])

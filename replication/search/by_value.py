@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Callable
+from collections.abc import Callable, Hashable, Mapping
 from functools import partial
 from typing import Final
 
@@ -29,6 +29,54 @@ TAIL_RECORDS_MAX: Final = 20_000
 """Records that the secondary index may lag behind."""
 TAIL_WAIT_S: Final = 2.0
 TAIL_LOOK_S: Final = 0.02
+FIRST_HITS_MAX: Final = 100_000
+"""Records whose first hit is remembered between pages, for all searches together."""
+
+
+class FirstHits:
+    """The hit at which searches of arrays meet each record, remembered from page to page.
+
+    Each further element in the range is a hit too, and would have the record parsed again.
+    """
+
+    def __init__(self) -> None:
+        self._hashes: dict[tuple[Hashable, int], int] = {}
+
+    def keep(self, search: Hashable, firsts: Mapping[int, bytes]) -> None:
+        """Remember the encoded values at which `search` meets records, by offset."""
+        if len(self._hashes) + len(firsts) > FIRST_HITS_MAX:
+            self._hashes = {}
+        self._hashes.update({(search, offset): hash(value) for offset, value in firsts.items()})
+
+    def rules_out(self, search: Hashable, hit: Hit) -> bool:
+        """Return True if `search` is known to meet the hit's record at another value."""
+        known = self._hashes.get((search, hit.offset))
+        return known is not None and known != hash(hit.value)
+
+
+class _InRange:
+    """The records that have a value in the range."""
+
+    def __init__(self, terms: Terms) -> None:
+        self.firsts: dict[int, bytes] = {}
+        """The encoded value at which the search meets each accepted record, by offset."""
+        self.sources = (terms.source,)
+        self.values_seen = 0
+        self._terms = terms
+
+    def accepts(self, record: StoredRecord) -> bool:
+        """Return whether the record matches."""
+        terms = self._terms
+        values = terms.source.values(record)
+        self.values_seen += len(values)
+        choose = max if terms.is_descending else min
+        if (first := choose(map(encode, terms.accepted(values)), default=None)) is not None:
+            self.firsts[record.offset] = first
+        return first is not None
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return True: the bytes of a batch do not tell whether a value lies in a range."""
+        return True
 
 
 class ValueSearch(Scan):
@@ -44,8 +92,15 @@ class ValueSearch(Scan):
         *,
         tree: TreeContent | None,
         hurry: Callable[[], None],
+        first_hits: FirstHits,
+        identity: Hashable,
     ) -> None:
-        super().__init__(stream, terms, reader, cache, page)
+        """`identity` is equal for all pages of a search, and for no other search."""
+        wanted = _InRange(terms)
+        super().__init__(stream, wanted, reader, cache, page)
+        self._firsts = wanted.firsts
+        self._first_hits = first_hits
+        self._identity = identity
         self._terms = terms
         self._tree = tree
         self._hurry = hurry
@@ -54,9 +109,16 @@ class ValueSearch(Scan):
     async def after(self, after: Hit | None) -> Hit | None:
         """Fill the page from behind the hit `after`; return the next `after`, None at the end."""
         await self._catch_up()
-        for least in ROUNDS:
+        after = await self._fill(after)
+        if after is not None and self._terms.source.is_array:
+            self._first_hits.keep(self._identity, self._firsts)
+        return after
+
+    async def _fill(self, after: Hit | None) -> Hit | None:
+        # The last round passes over the other elements of large arrays.
+        for least in (*ROUNDS, VISITS_MAX):
             hits, stop = await self._hits(after, max(least, self.page.room + 1))
-            done = await self._take([hit.offset for hit in hits], partial(self._is_met_at, hits))
+            done = await self._take([hit.offset for hit in hits], partial(self._is_duplicate, hits))
             if done < len(hits):
                 return hits[done - 1] if done else after
             after = stop
@@ -88,7 +150,7 @@ class ValueSearch(Scan):
         """Return the range's entries that are not in the tree yet, and the offsets they cover."""
         if self._tree is None:
             return [], range(0)
-        index_newest(self._tree, self._reader, self._end)
+        index_newest([self._tree], self._reader, self._end)
         if (view := self._tree.view()) is None:
             return [], range(0)
         found: list[bytes] = []
@@ -97,13 +159,12 @@ class ValueSearch(Scan):
         # Arrays may have far more entries than records, and then a scan is cheaper.
         return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
 
-    def _first(self, record: StoredRecord) -> bytes | None:
-        """Return the encoded value at which the search meets the record; None if it never does."""
-        first = max if self._terms.is_descending else min
-        return first(map(encode, self._terms.accepted(record)), default=None)
-
-    def _is_met_at(self, hits: list[Hit], number: int, record: StoredRecord) -> bool:
-        return self._first(record) == hits[number].value
+    def _is_duplicate(self, hits: list[Hit], number: int) -> bool:
+        """Return True if the search is known to meet the hit's record at another value."""
+        hit = hits[number]
+        if (first := self._firsts.get(hit.offset)) is not None:
+            return first != hit.value
+        return self._first_hits.rules_out(self._identity, hit)
 
     async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
         """Look the range up in the tree; without one that can be used, nothing is covered."""
@@ -129,6 +190,11 @@ class ValueSearch(Scan):
         tree = self._tree
         return tree.through if tree is not None and tree.tree is not None else 0
 
+    def _hurry_tree(self) -> None:
+        if self._tree is not None:
+            self._tree.is_hurried = True
+            self._hurry()
+
     async def _catch_up(self) -> None:
         """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
         waited_s = 0.0
@@ -139,8 +205,7 @@ class ValueSearch(Scan):
                     covered=self._covered(),
                     high_watermark=self._end,
                 )
-            self._tree.is_hurried = True
-            self._hurry()
+            self._hurry_tree()
             await asyncio.sleep(TAIL_LOOK_S)
             waited_s += TAIL_LOOK_S
 
@@ -151,11 +216,11 @@ class ValueSearch(Scan):
         while at is not None:
             records, at = await self._read_matches(at, self._end)
             for record in records:
-                value = self._first(record)
-                assert value is not None
+                value = self._firsts[record.offset]
                 if low <= entry(value, record.offset) < high:
                     hits.append(Hit(value, record.offset))
-            if self._left_bytes < -3 * SCAN_BYTES:
+            if at is not None and self._left_bytes < -3 * SCAN_BYTES:
+                self._hurry_tree()
                 raise NotReady("the index covers too little yet for an answer in order of value")
         return hits
 

@@ -7,8 +7,9 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Final, TypeAlias
 
-from ...storage.batches.batch import Batch
-from ...storage.batches.kafka import UNREADABLE
+from ...storage.batches.batch import BODY_BYTES_MAX, Batch, repacked
+from ...storage.batches.codec import CODEC_KAFKA
+from ...storage.batches.kafka import UNREADABLE, decompressed_size
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch, DamagedBatch, OffsetOutOfRange
 from ..errors import OffsetTrimmed, unknown_stream
@@ -16,16 +17,18 @@ from ..state.stream import Stream
 from .parts import MATCH_BYTES, Reader, size_of
 
 FETCH_BYTES: Final = 32 << 20
-"""Bytes read to look up the records of one page, about at most."""
+"""Cost of looking up and checking the records of one page, in decompressed bytes, about at most."""
 STEP_BYTES: Final = 4 << 20
-"""Bytes of batches passed over in one step, on the event loop or the streams thread."""
+"""Decompressed bytes passed over in one step, on the event loop or the streams thread."""
+ON_LOOP_BATCH_BYTES: Final = 1 << 20
+"""Size of the largest batch from which records are picked on the event loop."""
 ON_LOOP_ROWS: Final = 4_000
 """Records of a batch picked on the event loop, at most: passing over this many takes 0.1 ms."""
 CACHE_BYTES: Final = 16 << 20
 """Memory of the records that are kept for later searches."""
 _RECORD_BYTES: Final = 600
 """Memory of a decoded record with a few headers, beside its bytes."""
-_CHUNK: Final = 128
+CHUNK: Final = 128
 """Hits whose records are looked up together, so that a batch with many is decoded once."""
 
 Sized: TypeAlias = tuple[StoredRecord, int]
@@ -81,6 +84,8 @@ class Fetched:
         self._cache = cache
         self._bytes_left = FETCH_BYTES
         self._room = MATCH_BYTES
+        self._on_loop_bytes = 0
+        """Bytes of batches passed over since the search last left the event loop."""
         # The indexer has decoded every hit's batch; only such an index has entries of placeholders.
         self._is_decodable = not any(UNREADABLE in each.on for each in stream.indexes.values())
 
@@ -89,10 +94,14 @@ class Fetched:
         """True once as much was read as one page may cost."""
         return self._bytes_left <= 0
 
+    def charge(self, cost: int) -> None:
+        """Count other work on the loaded records against the page."""
+        self._bytes_left -= cost
+
     async def load(self, offsets: Sequence[int]) -> None:
         """Load the first offset's record and, as far as is cheap, those of the others."""
         stream, reader, swaps = self._stream, self._reader, self._reader.swaps
-        ahead = offsets[:_CHUNK]
+        ahead = offsets[:CHUNK]
         self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
         self.records = self._cache.get(stream.id, ahead, swaps) | self.records
         missing = [offset for offset in ahead if offset not in self.records]
@@ -101,6 +110,7 @@ class Fetched:
         self._room, first = MATCH_BYTES, ahead[0]
         self._pick(missing, self._from_memory)
         if first not in self.records:
+            self._on_loop_bytes = 0
             await reader.run(partial(self._pick, missing, self._from_file))
         if first not in self.records:  # it is in no file yet, damaged, or trimmed just now
             try:
@@ -130,12 +140,16 @@ class Fetched:
 
     def _take(self, batch: Batch, offsets: list[int], offset: int) -> None:
         """Load the batch's records among the sorted `offsets`; it was read for `offset`."""
-        self._bytes_left -= batch.size
         start = bisect_left(offsets, batch.base_offset)
         wanted = offsets[start : bisect_left(offsets, batch.next_offset, start)]
         for each in (offset, *wanted):
             self.records[each] = None
         try:
+            if batch.codec == CODEC_KAFKA:
+                self._bytes_left -= decompressed_size(batch.body, BODY_BYTES_MAX)
+            else:
+                batch = repacked(batch, batch.unpacked()) if batch.codec else batch
+                self._bytes_left -= batch.size
             records = batch.records_at(wanted, is_decodable=self._is_decodable)
         except CorruptBatch:
             return  # its bytes are those that were appended: nobody can read records from them
@@ -146,7 +160,11 @@ class Fetched:
 
     def _from_memory(self, offset: int) -> Batch | None:
         batch = next(iter(self._reader.at_hand(self._stream, offset, 1)), None)
-        return batch if batch and batch.count <= ON_LOOP_ROWS and not batch.codec else None
+        if batch is None or batch.codec or batch.count > ON_LOOP_ROWS:
+            return None
+        self._on_loop_bytes += batch.size
+        is_cheap = batch.size <= ON_LOOP_BATCH_BYTES and self._on_loop_bytes <= STEP_BYTES
+        return batch if is_cheap else None
 
     def _from_file(self, offset: int) -> Batch | None:
         try:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple, Protocol, TypeVar
 
-from ...storage.batches.batch import Batch
+from ...storage.batches.batch import BATCH_HEADER_SIZE, Batch
 from ...storage.batches.record import StoredRecord
 from ...storage.errors import CorruptBatch
+from ...storage.indexes.values import Source
+from ..errors import Unreadable
 from ..indexes.newest import STEP_BYTES
 from ..indexes.tree_content import TreeContent
 from ..state.stream import Stream
@@ -19,10 +21,23 @@ MATCH_BYTES: Final = 2 << 20
 """Bytes of records held at a time: a compressed batch may unpack to a lot."""
 ON_LOOP_BYTES: Final = 64 << 10
 """Bytes decoded on the event loop; more go to a worker thread."""
+VALUE_COST: Final = 16
+"""Cost of one extracted value. Work is measured in decompressed bytes, but an array element of two
+bytes takes far longer than its size suggests.
+"""
+JOB_COST: Final = 2 << 20
+"""Cost at which a job on the streams thread ends; one batch or record may exceed it."""
 
 
 class Wanted(Protocol):
     """The records that a search is for."""
+
+    values_seen: int
+    """Number of values that `accepts` has extracted so far."""
+
+    @property
+    def sources(self) -> Collection[Source]:
+        """The distinct sources that `accepts` may extract values from."""
 
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""
@@ -101,36 +116,72 @@ class Page:
         return True
 
 
-def index_newest(tree: TreeContent, reader: Reader, end: int) -> None:
-    """Have the index cover the records below `end`, as far as that is cheap."""
-    if (newest := tree.newest) is not None and newest.end < end:
-        newest.add_batches(reader.at_hand(tree.stream, newest.end, STEP_BYTES))
+def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
+    """Have the indexes cover the records below `end`, as far as that is cheap."""
+    for tree in trees:
+        if (newest := tree.newest) is not None and newest.end < end:
+            arrays = sum(each.source.is_array for each in trees)
+            bytes_max = 2 * STEP_BYTES // max(2, arrays)
+            newest.add_batches(reader.at_hand(tree.stream, newest.end, bytes_max), bytes_max)
+
+
+class Scanned(NamedTuple):
+    """The result of one job of a scan."""
+
+    records: list[StoredRecord]
+    reached: int
+    """Offset at which the scan continues: its next start, or its next end if it goes down."""
+    cost: int
 
 
 def matches(
     batches: Iterable[Batch], offsets: range, wanted: Wanted, *, is_down: bool = False
-) -> tuple[list[StoredRecord], int]:
-    """Return the matches at `offsets`, up to MATCH_BYTES or a record more, and their reach.
+) -> Scanned:
+    """Return the matches at `offsets`, until they exceed MATCH_BYTES or the work JOB_COST.
 
-    With `is_down` the newest come first, as the batches have to.
+    With `is_down` the newest come first, as the batches have to. Raises Unreadable.
     """
     found: list[StoredRecord] = []
-    left = MATCH_BYTES
+    left, size, seen = MATCH_BYTES, 0, wanted.values_seen
+    seen_max = seen + JOB_COST // VALUE_COST
+
+    def result(reached: int) -> Scanned:
+        reached = min(max(reached, offsets.start), offsets.stop)
+        return Scanned(found, reached, size + VALUE_COST * (wanted.values_seen - seen))
+
     for batch in batches:
+        if size >= JOB_COST:
+            return result(batch.next_offset if is_down else batch.base_offset)
+        size += BATCH_HEADER_SIZE
         try:
             body = batch.unpacked()
+            size += len(body)
             if not wanted.may_be_in(bytes(body)):
                 continue
             records = batch.records(body)
         except CorruptBatch:
             continue  # its bytes are those that were appended: nobody can read records from them
         for record in reversed(records) if is_down else records:
-            if record.offset in offsets and wanted.accepts(record):
+            if record.offset not in offsets:
+                continue
+            if is_match(wanted, record):
                 found.append(record)
                 left -= size_of(record)
-                if left < 0:
-                    return found, record.offset if is_down else record.offset + 1
-    return found, offsets.start if is_down else offsets.stop
+            if left < 0 or wanted.values_seen >= seen_max:
+                return result(record.offset if is_down else record.offset + 1)
+    return result(offsets.start if is_down else offsets.stop)
+
+
+def is_match(wanted: Wanted, record: StoredRecord) -> bool:
+    """Return whether the record matches. Raises Unreadable if that cannot be determined."""
+    try:
+        return wanted.accepts(record)
+    except Exception as error:
+        raise Unreadable(
+            f"cannot extract the indexed values of the record at offset {record.offset}:"
+            f" {type(error).__name__}",
+            offset=record.offset,
+        ) from error
 
 
 def size_of(record: StoredRecord) -> int:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
 from ...storage.batches.record import StoredRecord
@@ -57,6 +57,12 @@ class Query:
         # People write the common term first, a type before a tag; the rare one rules out more.
         self._items = [item[::-1] for item in items]
         self._times = times
+        self.values_seen = 0
+
+    @property
+    def sources(self) -> Collection[Source]:
+        """The distinct sources of the terms."""
+        return {id(term.source): term.source for item in self._items for term in item}.values()
 
     def as_condition(self) -> Query:
         """Make this query match every record that may match, also an undecodable one; return it."""
@@ -69,12 +75,13 @@ class Query:
         """Return whether the record matches."""
         if self._times is not None and record.timestamp not in self._times:
             return False
-        found: dict[int, Sequence[Value]] = {}
+        found: dict[int, Collection[Value]] = {}
         for item in self._items:
             for term in item:
                 values = found.get(id(term.source))
                 if values is None:
                     values = found[id(term.source)] = term.source.values(record)
+                    self.values_seen += len(values)
                 if term.values.isdisjoint(values):
                     break
             else:
@@ -97,9 +104,8 @@ class Query:
         Every match is among what these find. The offset is 0 if an item has no such term. The
         indexes first take in the newest records below `end`.
         """
-        for tree in {term.tree: None for item in self._items for term in item}:
-            if tree is not None:
-                index_newest(tree, reader, end)
+        used = {term.tree: None for item in self._items for term in item if term.tree is not None}
+        index_newest(used, reader, end)
         items = []
         for item in self._items:
             trees = [(term.tree, term.points) for term in item if term.tree is not None]

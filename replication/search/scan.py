@@ -13,17 +13,29 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, TypeVar
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
 from ..errors import OffsetTrimmed, unknown_stream
 from ..state.stream import Stream
-from .fetched import Fetched, RecordCache
-from .parts import ON_LOOP_BYTES, Page, Part, Reader, Wanted, matches
+from .fetched import CHUNK, Fetched, RecordCache
+from .parts import (
+    JOB_COST,
+    ON_LOOP_BYTES,
+    VALUE_COST,
+    Page,
+    Part,
+    Reader,
+    Wanted,
+    is_match,
+    matches,
+)
+
+T = TypeVar("T")
 
 SCAN_BYTES: Final = 8 << 20
-"""Bytes read for one page of a scan, about at most."""
+"""Cost of one page of a scan, about at most: decompressed bytes, and VALUE_COST for each value."""
 VISITS_MAX: Final = 20_000
 """Index entries visited or sought for one page, about at most."""
 ROUNDS: Final = (1, 32, 1_024)
@@ -31,6 +43,11 @@ ROUNDS: Final = (1, 32, 1_024)
 match: else a page of one record would end at the first of a million that were compacted away.
 """
 PIECE_BYTES: Final = 256 << 10
+ON_LOOP_PARSED_BYTES: Final = 256 << 10
+"""Bytes that a search parses on the event loop before it lets other callbacks run. They count once
+for each source, and `_ARRAY_WEIGHT` times for an array.
+"""
+_ARRAY_WEIGHT: Final = 4
 
 
 class Scan:
@@ -47,26 +64,51 @@ class Scan:
         self._fetched = Fetched(stream, reader, cache)
         self._misses = 0
         """Hits whose record was gone or not wanted."""
+        self._is_match: dict[int, bool] = {}
+        """Whether the record matches, by offset: an array has many hits, but is parsed once."""
+        self._parsed_on_loop = 0
 
     async def _take(
-        self, offsets: Sequence[int], is_wanted: Callable[[int, StoredRecord], bool]
+        self, offsets: Sequence[int], is_duplicate: Callable[[int], bool] | None = None
     ) -> int:
-        """Add the records of hits for which `is_wanted(number of the hit, record)` is true.
+        """Add the matching records of hits, unless `is_duplicate(number of the hit)`.
 
         Returns the number of hits dealt with: fewer than all if the page has no more room.
         """
-        page, fetched = self.page, self._fetched
+        page, fetched, verdicts = self.page, self._fetched, self._is_match
         for number, offset in enumerate(offsets):
+            if verdicts.get(offset) is False or (is_duplicate and is_duplicate(number)):
+                continue
             if offset not in fetched.records:
                 if page.is_full or fetched.is_spent:
                     return number
                 await fetched.load(offsets[number : number + page.room + self._misses])
+            elif offset not in verdicts and fetched.is_spent:
+                return number
+            if offset not in verdicts:
+                await self._check(offsets[number : number + CHUNK])
             found = fetched.records[offset]
-            if found is None or not is_wanted(number, found[0]):
+            if found is None or not verdicts[offset] or (is_duplicate and is_duplicate(number)):
                 self._misses += 1
             elif not page.take(*found):
                 return number
         return len(offsets)
+
+    async def _check(self, offsets: Sequence[int]) -> None:
+        """Check the first offset's record and, up to JOB_COST, the others that are loaded."""
+        wanted, verdicts, loaded = self._wanted, self._is_match, self._fetched.records
+        due = {each: loaded[each] for each in offsets if each in loaded and each not in verdicts}
+        seen = wanted.values_seen
+        seen_max = seen + JOB_COST // VALUE_COST
+
+        def job() -> None:
+            for offset, found in due.items():
+                verdicts[offset] = found is not None and is_match(wanted, found[0])
+                if wanted.values_seen >= seen_max:
+                    return
+
+        await self._parse(job, sum([found[1] for found in due.values() if found is not None]))
+        self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
 
     async def _read_matches(self, start: int, end: int) -> Part:
         """Return the matches among the next records from `start` on, and where to go on."""
@@ -90,7 +132,19 @@ class Scan:
         self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
     ) -> tuple[list[StoredRecord], int]:
         size = sum(batch.size for batch in batches)
-        self._left_bytes -= size
         job = partial(matches, batches, offsets, self._wanted, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
-        return job() if is_small else await self._reader.run(job)
+        records, reached, cost = await (
+            self._parse(job, size) if is_small else self._reader.run(job)
+        )
+        self._left_bytes -= cost
+        return records, reached
+
+    async def _parse(self, job: Callable[[], T], size: int) -> T:
+        """Run a job that parses `size` bytes: on the event loop while that stays short."""
+        weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._wanted.sources)
+        self._parsed_on_loop += size * sum(weights)
+        if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
+            return job()
+        self._parsed_on_loop = 0
+        return await self._reader.run(job)

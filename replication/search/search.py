@@ -79,14 +79,14 @@ class Search(Scan):
         self, items: Items, offsets: range, *, is_reverse: bool
     ) -> tuple[range, bool]:
         """Add the matches among `offsets`; return the offsets left, and True to scan them now."""
-        page, accepts = self.page, self._query.accepts
+        page = self.page
         for least in ROUNDS:
             count = max(least, page.room + page.looks_ahead)
             matched = await self._look_up(items, offsets, count, is_reverse=is_reverse)
             if matched is None:
                 return offsets, True
             hits, offsets = matched
-            done = await self._take(hits, lambda _, record: accepts(record))
+            done = await self._take(hits)
             if done < len(hits) and is_reverse:
                 return range(offsets.start, hits[done] + 1), False
             if done < len(hits):

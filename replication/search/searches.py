@@ -23,7 +23,7 @@ from ..runtime.mapped import MappedReads
 from ..state.index_definitions import BLOOM, BTREE, IndexDefinition
 from ..state.stream import Stream
 from ..types import AskedItems, AskedTerm
-from .by_value import ValueSearch
+from .by_value import FirstHits, ValueSearch
 from .cursors import Cursor, pack_cursor, unpack_cursor
 from .fetched import RecordCache
 from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
@@ -51,6 +51,7 @@ class Searches:
         self._indexer = indexer
         self._reader = reader
         self._cache = RecordCache()
+        self._first_hits = FirstHits()
         self._mapped = MappedReads()
         self._warned: WeakSet[Stream] = WeakSet()
         """Streams of which the log has said that they lack an index on keys."""
@@ -81,7 +82,15 @@ class Searches:
         if terms.eq is None:
             tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
             by_value = ValueSearch(
-                stream, terms, self._reader, self._cache, page, tree=tree, hurry=hurry
+                stream,
+                terms,
+                self._reader,
+                self._cache,
+                page,
+                tree=tree,
+                hurry=hurry,
+                first_hits=self._first_hits,
+                identity=(definition.id, digest),
             )
             position = await by_value.after(at.hit if at is not None else None)
         else:

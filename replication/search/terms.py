@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 from xxhash import xxh3_64_digest
 
-from ...storage.batches.record import StoredRecord
 from ...storage.indexes.values import (
     FALSE,
     NULL,
@@ -66,7 +66,7 @@ class Terms:
         """Parse `asked`. Raises BadSearch."""
         _check(asked)
         self.is_descending = asked.is_descending
-        self._source = source
+        self.source = source
         self._prefix = asked.prefix
         self.eq, self._ge, self._lt = (
             None if term is None else parsed(term, asked.type, source)
@@ -90,17 +90,9 @@ class Terms:
         high = encode(self._lt)
         return low, high + _LAST if is_cut(self._lt) else high
 
-    def accepted(self, record: StoredRecord) -> list[Value]:
-        """Return those of the record's values that match."""
-        return [value for value in self._source.values(record) if self._accept(value)]
-
-    def accepts(self, record: StoredRecord) -> bool:
-        """Return whether the record matches."""
-        return bool(self.accepted(record))
-
-    def may_be_in(self, body: bytes) -> bool:
-        """Return True: the bytes of a batch do not tell whether a value lies in a range."""
-        return True
+    def accepted(self, values: Iterable[Value]) -> Iterator[Value]:
+        """Yield those of a record's values that match."""
+        return (value for value in values if self._accept(value))
 
     def _accept(self, value: Value) -> bool:
         if self.eq is not None:

@@ -273,6 +273,15 @@ def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
     return [data[start:end] for start, end in pairwise(_bounds(data, batch.count))]
 
 
+def decompressed_size(body: Buffer, bytes_max: int) -> int:
+    """Return the decompressed size of a batch, at most `bytes_max`. Raises CorruptBatch."""
+    batch = kept_kafka_batch(body)
+    try:
+        return len(_records_of(batch, bytes_max)) if batch.compression else len(body)
+    except _Nonsense:
+        return bytes_max
+
+
 def pick_rows(body: Buffer, deltas: Collection[int], bytes_max: int) -> dict[int, Row] | None:
     """Return the rows at offsets relative to the enclosing batch, without decoding the others.
 

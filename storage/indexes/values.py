@@ -31,7 +31,7 @@ from __future__ import annotations
 import math
 import re
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
@@ -62,6 +62,8 @@ _TEXT_TAG = bytes([TEXT])
 _END = b"\0\0"
 _BAD_DOCUMENT = (msgspec.MsgspecError, ValueError, TypeError, OverflowError, RecursionError)
 _EACH = "*"
+_LISTED_MAX = 10_000
+"""Elements of one record beyond which its values are a `_LargeArray`."""
 _texts_decoder = msgspec.json.Decoder(list[str])
 _array_decoder = msgspec.json.Decoder(list[msgspec.Raw])
 
@@ -85,7 +87,28 @@ UNKNOWN: Final = Value(TEXT + 1, 0)
 UNKNOWN_NEEDLE: Final = UNREADABLE.encode()
 """Bytes found in every unpacked batch that has a placeholder."""
 
-Find: TypeAlias = Callable[[StoredRecord], Sequence[Value]]
+Find: TypeAlias = Callable[[StoredRecord], Collection[Value]]
+
+
+class _LargeArray(Collection[Value]):
+    """The values of a large array, made on demand: a list would take 50 times the record's size.
+
+    The items are decoded elements, or values. Its length includes those that have no value.
+    """
+
+    def __init__(self, items: Sequence[Any]) -> None:
+        self._items = items
+
+    def __len__(self) -> int:
+        return len(self._items)
+
+    def __iter__(self) -> Iterator[Value]:
+        for item in self._items:
+            if (value := item if type(item) is Value else value_of(item)) is not None:
+                yield value
+
+    def __contains__(self, value: object) -> bool:
+        return any(each == value for each in self)
 
 
 class Source(NamedTuple):
@@ -135,11 +158,11 @@ def _counted(key: bytes) -> bytes:
 
 def _source(values: Find, *, is_json: bool, is_array: bool) -> Source:
     def entries(records: Iterable[StoredRecord]) -> list[bytes]:
-        found = [
+        found = (
             encode(value) + _OFFSET(record.offset) for record in records for value in values(record)
-        ]
+        )
         # A tree holds an entry once, and its checksum has to agree.
-        return list(dict.fromkeys(found)) if is_array else found
+        return list(dict.fromkeys(found) if is_array else found)
 
     return Source(values, entries, is_json=is_json, is_array=is_array)
 
@@ -173,14 +196,17 @@ def _header(name: str, record: StoredRecord) -> Sequence[Value]:
     return _missing(record) if found is None else (Value(TEXT, found.encode()),)
 
 
-def _header_elements(name: str, record: StoredRecord) -> Sequence[Value]:
+def _header_elements(name: str, record: StoredRecord) -> Collection[Value]:
     headers = record.headers
     given = [headers[name]] if name in headers else []
     if HEADER_LIST in headers:  # Kafka's clients write an array as a repeated header
         pairs = pairs_of(from_stored(headers))
         given = [each for key, each in pairs if key == name and isinstance(each, str)]
-    found = [Value(TEXT, element) for each in given for element in _elements(each)]
-    return [*found, *_header(f"{name}[]", record)]
+    found = [element for each in given for element in _elements(each)]
+    others = _header(f"{name}[]", record)
+    if len(found) > _LISTED_MAX:
+        return _LargeArray([*found, *others])
+    return [*[Value(TEXT, each) for each in found], *others]
 
 
 def _elements(header: str) -> list[bytes]:
@@ -218,7 +244,7 @@ def _parts(pointer: str) -> list[str]:
     return [part.replace("~1", "/").replace("~0", "~") for part in parts]
 
 
-def _inside(parts: list[str], record: StoredRecord) -> Sequence[Value]:
+def _inside(parts: list[str], record: StoredRecord) -> Collection[Value]:
     data = record.value
     if not data:
         return _missing(record)
@@ -228,6 +254,8 @@ def _inside(parts: list[str], record: StoredRecord) -> Sequence[Value]:
         return ()
     for part in parts:
         found = [child for item in found for child in _children(item, part)]
+    if len(found) > _LISTED_MAX:
+        return _LargeArray(found)
     return [value for item in found if (value := value_of(item)) is not None]
 
 
@@ -304,7 +332,8 @@ def is_cut(value: Value) -> bool:
     """Tell whether a value is so large that others may have the same bytes in an index."""
     if value.rank == NUMBER:
         return math.isinf(_nearest(value.exact))
-    return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX
+    # A text is cut one byte earlier if an escaped zero byte follows.
+    return value.rank == TEXT and len(escaped(value.exact)) >= TEXT_BYTES_MAX - 1
 
 
 def escaped(data: bytes) -> bytes:

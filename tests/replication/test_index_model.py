@@ -50,7 +50,7 @@ def expected(records: list[StoredRecord], on: str, asked: Asked) -> list[int]:
     found: list[Any] = [
         (first(map(encode, values)), record.offset)
         for record in records
-        if (values := wanted.accepted(record))
+        if (values := list(wanted.accepted(wanted.source.values(record))))
     ]
     return [offset for _, offset in sorted(found, reverse=asked.is_descending)]
 

@@ -8,6 +8,8 @@ from typing import Any, TypeVar
 
 import msgspec
 
+from cute_logger.replication.compaction.merging import Outcome, PassWork, RunWork
+from cute_logger.replication.compaction.schedule import Pass
 from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.errors import OffsetTrimmed, UnknownKey
 from cute_logger.replication.indexes.files import IndexFiles
@@ -21,15 +23,17 @@ from cute_logger.replication.search.searches import Searches
 from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.replication.state.commands import (
+    CompactStream,
     CreateIndex,
     CreateStream,
     DropIndex,
+    EndSegment,
     TrimStream,
 )
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.types import AskedItems
 from cute_logger.storage.batches.batch import Batch
-from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
 from cute_logger.storage.batches.kafka import parse_kafka_batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
@@ -59,6 +63,7 @@ class Indexed:
         self._data = DataFolder.open("/data", "n1", disk)
         self.files = StreamFiles(self._data, disk)
         self.is_short = False
+        self.measures = Measures()
         self.now = clock.now()
         self.open()
 
@@ -71,7 +76,7 @@ class Indexed:
             machine=self.applied.machine,
             stream_files=self.files,
             files=self.index_files,
-            measures=Measures(),
+            measures=self.measures,
             damages=NoDamages(),
             is_short=lambda: self.is_short,
         )
@@ -100,9 +105,10 @@ class Indexed:
         self.applied(CreateStream("s", CONFIG | config, 1))
         self._write()
 
-    def append(self, *records: Record) -> None:
+    def append(self, *records: Record, codec: int = CODEC_NONE) -> None:
         batch = self.applied.batch(*[b""] * len(records))
-        self.applied(msgspec.structs.replace(batch, body=encode_records(list(records))))
+        codec, body = pack(codec, encode_records(list(records)))
+        self.applied(msgspec.structs.replace(batch, body=body, codec=codec))
         self._write()
 
     def append_kafka(self, data: bytes) -> None:
@@ -114,6 +120,32 @@ class Indexed:
     def trim(self, before: int) -> None:
         self.applied(TrimStream("s", before, 1))
         self._write()
+
+    def seal(self) -> None:
+        """End the newest segment."""
+        self.applied(EndSegment("s", self.stream.id, self.stream.next_offset, self.applied.now))
+        self._write()
+
+    def compact(self, before_swap: Callable[[], None] = lambda: None) -> None:
+        """Compact all records; `before_swap` runs when a run is applied but not in the files."""
+        stream, now = self.stream, self.applied.now
+        self.seal()
+        end = stream.next_offset
+        plan = Pass("s", stream.id, stream.cleaned_until, end, 0, stream.number("segment.bytes"), 1)
+        work = PassWork(self.files, plan, 10**6)
+        while (step := work.step()) is not None and step.below is None:
+            if step.run is not None:
+                assert self.applied(CompactStream("s", stream.id, step.run, 0, now)) is True
+                before_swap()
+                swap = RunWork(self.files, stream.id, step.run, work.hand_over())
+                assert swap.step()[1] is Outcome.DONE
+                self.applied.machine.compacted(stream.id, lambda run: True)
+        self.applied(CompactStream("s", stream.id, None, end, now))
+
+    def pass_time(self, ms: int) -> None:
+        """Advance the log time."""
+        self.applied.now += ms
+        self.applied()
 
     def define(self, name: str, kind: str, on: str) -> Any:
         return self.applied(CreateIndex("s", name, kind, on, 1))

@@ -188,7 +188,7 @@ class Searcher:
         text = f"{node.id}: {asked} on {on} of stream {stream.id} to {end}"
         places = []
         for record in found:
-            values = terms.accepted(record)
+            values = list(terms.accepted(terms.source.values(record)))
             is_it = written.get(record.offset) == msgspec.structs.replace(record, timestamp=0)
             if not is_it or not values:
                 self._world.checks.violate("wrong search", f"{text} finds {record}")
@@ -199,7 +199,8 @@ class Searcher:
         offsets = {record.offset for record in found}
         for record in written.values():
             is_due = stream.log_start_offset <= record.offset < end
-            if terms.accepts(record) and is_due and record.offset not in offsets:
+            is_match = any(terms.accepted(terms.source.values(record)))
+            if is_match and is_due and record.offset not in offsets:
                 self._world.checks.violate("search misses", f"{text} lacks {record.offset}")
                 return
 
