@@ -2,8 +2,11 @@
 
     indexes/0000000042/0000000007/               a folder per index: stream id, index id
                                   data.mdb …     a btree index, see storage/indexes/value_tree.py
-                                  <base>-<end>.bloom   a bloom index: a filter per sealed segment
-    indexes/0000000042/key/<base>-<end>.bloom    the filters that reads with `key=` use
+                                  <segment>.bloom   a bloom index: a filter per sealed segment
+    indexes/0000000042/0000000007.new/           the tree that will replace it, see rebuild.py
+    indexes/0000000042/key/<segment>.bloom       the filters that reads with `key=` use
+
+`<segment>` is its base offset, end offset and generation.
 
 On a real disk, also in a simulation: LMDB maps its file.
 """
@@ -16,21 +19,36 @@ import re
 import shutil
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
-from typing import Final, TypeAlias
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
 
 from ...storage.filesystem import make_folders
 from ...storage.indexes.segment_filter import SegmentFilter, load_filter
-from ...storage.indexes.value_tree import ValueIndex
+from ...storage.indexes.value_tree import Origin, ValueIndex
 
 FILTERS_BYTES_MAX: Final = 64 << 20
 """Size of the filters kept loaded; the least recently used go first."""
 KEY: Final = "key"
 """Folder name of a stream's key filters, which belong to no defined index."""
 _STREAM_NAME: Final = re.compile(r"[0-9]{10}", re.ASCII)
-_FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})\.bloom", re.ASCII)
+_FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-(0|[1-9][0-9]*)\.bloom", re.ASCII)
+_REPLACEMENT: Final = ".new"
 
 IndexRef: TypeAlias = tuple[int, int | str]
-"""A stream's id, and a secondary index's id or KEY."""
+"""A stream's id, and a secondary index's id or a folder's name: KEY, or see `replacement_of`."""
+
+
+class FilterName(NamedTuple):
+    """The segment that a filter belongs to."""
+
+    base_offset: int
+    end_offset: int
+    generation: int
+
+
+def replacement_of(ref: IndexRef) -> IndexRef:
+    """Return the place of the tree that is built to replace a btree index."""
+    return ref[0], f"{ref[1]:010}{_REPLACEMENT}"
 
 
 class IndexFiles:
@@ -39,11 +57,8 @@ class IndexFiles:
         self._root = root
         self._disk_id = disk_id
         self._durable = durable
-        self.of_arrays: set[IndexRef] = set()
-        """Indexes with an array source. A build without those fills their files differently, so
-        neither build may trust the other's."""
         self._trees: dict[IndexRef, ValueIndex] = {}
-        self._loaded: OrderedDict[tuple[IndexRef, int], SegmentFilter] = OrderedDict()
+        self._loaded: OrderedDict[tuple[IndexRef, FilterName], SegmentFilter] = OrderedDict()
         self._loaded_bytes = 0
 
     def _folder(self, ref: IndexRef) -> str:
@@ -52,8 +67,8 @@ class IndexFiles:
         return f"{self._root}/{stream_id:010d}/{name}"
 
     def _identity(self, ref: IndexRef) -> bytes:
-        edition = " array" if ref in self.of_arrays else ""
-        return f"{self._disk_id} {ref[0]} {ref[1]}{edition}".encode()
+        name = os.path.basename(self._folder(ref)).removesuffix(_REPLACEMENT)
+        return f"{self._disk_id} {ref[0]} {name}".encode()
 
     # ---- on the index thread
 
@@ -74,13 +89,14 @@ class IndexFiles:
                 shutil.rmtree(stream, ignore_errors=True)
         return keyed
 
-    def open_tree(self, ref: IndexRef, is_far: Callable[[int], bool]) -> ValueIndex:
+    def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
         """Open a tree, unsynced if `is_far` says its offset lags much. Raises NoRoom, OSError."""
         folder, identity = self._folder(ref), self._identity(ref)
-        tree = ValueIndex.open(folder, identity, backfill=False, durable=self._durable)
+        open_it = partial(ValueIndex.open, folder, identity, durable=self._durable, origin=origin)
+        tree = open_it(backfill=False)
         if is_far(tree.through) and not tree.is_backfilling:
             tree.close()
-            tree = ValueIndex.open(folder, identity, backfill=True, durable=self._durable)
+            tree = open_it(backfill=True)
         self._trees[ref] = tree
         return tree
 
@@ -93,39 +109,43 @@ class IndexFiles:
         with contextlib.suppress(OSError):  # the stream has other indexes
             os.rmdir(os.path.dirname(folder))
 
-    def kept_filters(self, ref: IndexRef) -> dict[int, int]:
-        """Return the end offsets of the segments that have a filter, by base offset."""
-        make_folders(self._folder(ref))
-        found = map(_FILTER_NAME.fullmatch, _listed(self._folder(ref)))
-        return {int(match[1]): int(match[2]) for match in found if match}
+    def kept_filters(self, ref: IndexRef) -> set[FilterName]:
+        """Return the filters that have a file, and remove other files: those of older builds."""
+        folder, kept = self._folder(ref), set()
+        make_folders(folder)
+        for name in _listed(folder):
+            if match := _FILTER_NAME.fullmatch(name):
+                kept.add(FilterName(*map(int, match.groups())))
+            else:
+                with contextlib.suppress(IsADirectoryError):
+                    os.unlink(f"{folder}/{name}")
+        return kept
 
-    def keep_filter(self, ref: IndexRef, built: SegmentFilter) -> None:
-        path = self._filter_path(ref, built.base_offset, built.end_offset)
-        built.save(path, self._identity(ref))
+    def keep_filter(self, ref: IndexRef, name: FilterName, built: SegmentFilter) -> None:
+        built.save(self._filter_path(ref, name), self._identity(ref))
 
-    def remove_filter(self, ref: IndexRef, base_offset: int, end_offset: int) -> None:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(self._filter_path(ref, base_offset, end_offset))
+    def remove_filters(self, ref: IndexRef, names: Iterable[FilterName]) -> None:
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self._filter_path(ref, name))
 
-    def _filter_path(self, ref: IndexRef, base_offset: int, end_offset: int) -> str:
-        return f"{self._folder(ref)}/{base_offset:020d}-{end_offset:020d}.bloom"
+    def _filter_path(self, ref: IndexRef, name: FilterName) -> str:
+        base_offset, end_offset, generation = name
+        return f"{self._folder(ref)}/{base_offset:020d}-{end_offset:020d}-{generation}.bloom"
 
     # ---- on the streams thread
 
-    def filter_of(self, ref: IndexRef, base_offset: int, end_offset: int) -> SegmentFilter | None:
+    def filter_of(self, ref: IndexRef, name: FilterName) -> SegmentFilter | None:
         """Return a segment's filter; None if its file is missing or damaged."""
-        at = (ref, base_offset)
-        found = self._loaded.get(at)
-        if found is not None and found.end_offset == end_offset:
-            self._loaded.move_to_end(at)
+        found = self._loaded.get((ref, name))
+        if found is not None:
+            self._loaded.move_to_end((ref, name))
             return found
-        path = self._filter_path(ref, base_offset, end_offset)
-        found = load_filter(path, self._identity(ref))
-        if found is None or (found.base_offset, found.end_offset) != (base_offset, end_offset):
+        found = load_filter(self._filter_path(ref, name), self._identity(ref))
+        if found is None or (found.base_offset, found.end_offset) != name[:2]:
             return None
-        old = self._loaded.pop(at, None)
-        self._loaded[at] = found
-        self._loaded_bytes += found.size_bytes - (old.size_bytes if old is not None else 0)
+        self._loaded[ref, name] = found
+        self._loaded_bytes += found.size_bytes
         while self._loaded_bytes > FILTERS_BYTES_MAX and len(self._loaded) > 1:
             self._loaded_bytes -= self._loaded.popitem(last=False)[1].size_bytes
         return found

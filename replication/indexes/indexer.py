@@ -6,6 +6,9 @@
 
 No append waits for it. A step is a few milliseconds, and lets go of Python's lock about every one;
 while the node writes, it rests after each. A full disk stops it until there is room; appends go on.
+
+Any other error pauses the one secondary index, which then covers fewer records. It never skips a
+record: searches scan what it lacks, so they are right or fail with the same error.
 """
 
 from __future__ import annotations
@@ -15,7 +18,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from ...storage.batches.batch import Batch
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
@@ -28,9 +31,11 @@ from ..runtime.runtime import Jobs, WorkerThread
 from ..state.index_definitions import BLOOM, IndexDefinition, IndexInfo
 from ..state.machine import StateMachine
 from ..state.stream import Stream
-from .files import KEY, IndexFiles, IndexRef
+from .files import KEY, IndexFiles, IndexRef, replacement_of
 from .filter_content import FilterContent
-from .tree_content import Content, Read, TreeContent
+from .rebuild import Rebuild, is_rebuild_due
+from .steps import Content, Read
+from .tree_content import TreeContent, find_source
 
 logger = logging.getLogger(__name__)
 
@@ -45,6 +50,18 @@ REST_BUILDING: Final = 3.0
 """Rest after a step while the node writes, as a multiple of the step's time, until caught up."""
 REST_LIVE: Final = 1.0
 """Rest after a step once caught up: shorter, so that the secondary index does not fall behind."""
+PENDING_BYTES_MAX: Final = 64 << 20
+"""Memory of all trees' uncommitted entries, beyond which the largest share is committed."""
+RETRY_S: Final = 1.0
+"""Pause of a secondary index after its first error."""
+RETRY_S_MAX: Final = 600.0
+REBUILD_LOOK_S: Final = 1.0
+"""Time between two checks of whether a tree is due for a rebuild."""
+
+
+class _Failure(NamedTuple):
+    pause_s: float
+    retry_at: float
 
 
 class Indexer:
@@ -66,13 +83,18 @@ class Indexer:
         self._measures = measures
         self._damages = damages
         self._is_short = is_short
-        self._contents: dict[IndexRef, TreeContent | FilterContent] = {}
+        self._contents: dict[IndexRef, Content] = {}
         self._order: deque[Content] = deque()
         self._seen = -1
         self._is_busy = False
         self._look_at = 0.0
         self._flushed_bytes = 0
         self._complained: set[IndexRef] = set()
+        self._now = 0.0
+        self._failures: dict[IndexRef, _Failure] = {}
+        """The last error of each content that has not caught up since."""
+        self._pending_bytes: dict[IndexRef, int] = {}
+        self._rebuild_look_at: dict[IndexRef, float] = {}
 
     # ---- queries, on the loop
 
@@ -88,9 +110,10 @@ class Indexer:
         """Return a stream's key filters; the first call has them built from then on."""
         ref: IndexRef = (stream.id, KEY)
         found = self.filters(stream, KEY)
-        if found is None or found.stream is not stream:
-            found = FilterContent(self.files, stream, ref, "key")
-            self._add(found)
+        if found is None:
+            found = FilterContent(self.files, self._machine, stream, "(key filters)", ref, "key")
+            if self._machine.streams.get(stream.name) is stream:  # else it was deleted meanwhile
+                self._add(found)
         return found
 
     def hurry(self) -> None:
@@ -108,10 +131,12 @@ class Indexer:
         if isinstance(content, TreeContent):
             through = content.through if content.tree is not None else start
             is_ready, records, lag = content.is_ready, content.records, end - max(start, through)
-        elif content is not None:
+        elif isinstance(content, FilterContent):
             is_ready, records, lag = content.is_ready, content.records, content.missing_records()
         coverage = 1.0 if end == start else max(0.0, 1 - lag / (end - start))
-        state = "ready" if is_ready else "building"
+        state = (
+            "ready" if is_ready and (stream.id, definition.id) not in self._failures else "building"
+        )
         return IndexInfo(
             name, definition.kind, definition.on, state, coverage, records, max(0, lag)
         )
@@ -122,17 +147,18 @@ class Indexer:
         """Begin the next step, once `is_synced`: before, an unknown index may yet be applied."""
         if self._is_busy or now < self._look_at or not is_synced:
             return
+        self._now = now
         if self._seen != self._machine.index_changes:
             self._reconcile()
             if self._is_busy:
                 return
         if not self._order:
             return
-        if not self._is_short():
+        if self._is_short():
+            self._postpone_rebuilds()
+        else:
             for _ in range(min(len(self._order), LOOKS_MAX)):
-                content = self._order[0]
-                self._order.rotate(-1)
-                if self._begin(content, now):
+                if self._begin(self._next(), now):
                     return
         self._look_at = now + LOOK_S
 
@@ -144,32 +170,24 @@ class Indexer:
             for stream in self._machine.streams.values()
             for name, index in stream.indexes.items()
         }
-        streams = {stream.id: stream for stream in self._machine.streams.values()}
-        gone = [
-            ref
-            for ref in self._contents
-            if ref not in wanted and not (ref[1] == KEY and ref[0] in streams)
-        ]
-        for ref in gone:
-            del self._contents[ref]
-            self.files.of_arrays.discard(ref)
-            self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, ref))
+        kept = {*wanted, *((stream.id, KEY) for stream in self._machine.streams.values())}
+        allowed = kept.union(map(replacement_of, wanted))
+        self._remove(*(each for ref, each in self._contents.items() if ref not in allowed))
+        files, machine = self.files, self._machine
         for ref, (stream, name) in wanted.items():
             if ref not in self._contents:
-                definition = stream.indexes[name]
-                if definition.kind == BLOOM:
-                    self._add(FilterContent(self.files, stream, ref, definition.on))
+                on = stream.indexes[name].on
+                if stream.indexes[name].kind == BLOOM:
+                    self._add(FilterContent(files, machine, stream, name, ref, on))
                 else:
-                    self._add(TreeContent(self.files, stream, name, definition))
-        self._order = deque(self._contents.values())
+                    self._add(TreeContent(files, machine, stream, name, ref, find_source(on)))
         if is_first:
             self._is_busy = True
-            kept = [*wanted, *((stream_id, KEY) for stream_id in streams)]
-            self._jobs.run(WorkerThread.INDEX, partial(self.files.clean, kept), self._cleaned)
+            self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._cleaned)
 
     def _cleaned(self, done: Future[list[int]]) -> None:
         self._is_busy = False
-        if isinstance(error := done.exception(), OSError):
+        if (error := done.exception()) is not None:
             logger.warning(
                 "the indexes cannot be looked at",
                 extra={"reason": str(error), "again_in_s": AGAIN_S},
@@ -182,16 +200,54 @@ class Indexer:
             if stream.id in keyed:
                 self.key_filters(stream)
 
-    def _add(self, content: TreeContent | FilterContent) -> None:
+    def _add(self, content: Content) -> None:
         self._contents[content.ref] = content
-        if content.source.is_array:
-            self.files.of_arrays.add(content.ref)
-        self._order = deque(self._contents.values())
+        self._order.append(content)
         self._look_at = 0.0
 
+    def _remove(self, *contents: Content) -> None:
+        for content in contents:
+            del self._contents[content.ref]
+            self._failures.pop(content.ref, None)
+            self._rebuild_look_at.pop(content.ref, None)
+            self._discard(content)
+        self._order = deque(each for each in self._order if each.ref in self._contents)
+
+    def _discard(self, content: Content) -> None:
+        """Delete the content's files; if it stays, it is built again."""
+
+        def removed(done: Future[None]) -> None:
+            if isinstance(error := done.exception(), Exception):
+                self._report(content, error)
+
+        content.forget()
+        self._pending_bytes.pop(content.ref, None)
+        self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
+
+    def _next(self) -> Content:
+        """Return the content whose turn it is; with too much in memory, one that has to write."""
+        pending = self._pending_bytes
+        if sum(pending.values()) > PENDING_BYTES_MAX:
+            able = [ref for ref in pending if not self._is_paused(ref)]
+            if able:
+                content = self._contents[max(able, key=pending.__getitem__)]
+                content.flush()
+                return content
+        self._order.rotate(-1)
+        return self._order[-1]
+
     def _begin(self, content: Content, now: float) -> bool:
-        plan = content.plan(now)
+        try:
+            self._rebuild_if_due(content, now)
+            if self._is_paused(content.ref):
+                return False
+            plan = content.plan(now)
+        except Exception as error:
+            self._fail(content, error, is_usable=False)
+            return False
         if plan is None:
+            self._failures.pop(content.ref, None)
+            self._pending_bytes.pop(content.ref, None)
             return False
         self._is_busy = True
         if isinstance(plan, Read):
@@ -199,6 +255,24 @@ class Indexer:
         else:
             self._run(content, plan.job, plan.done)
         return True
+
+    def _rebuild_if_due(self, content: Content, now: float) -> None:
+        ref = content.ref
+        if not isinstance(content, TreeContent) or now < self._rebuild_look_at.get(ref, 0.0):
+            return
+        self._rebuild_look_at[ref] = now + REBUILD_LOOK_S
+        # A tree that is stuck at a record is never ready, but has to forget the others too.
+        is_built = content.is_ready or ref in self._failures
+        is_begun = replacement_of(ref) in self._contents
+        if is_built and not is_begun and is_rebuild_due(content, self._machine):
+            self._add(Rebuild(self.files, self._machine, content, self._remove))
+
+    def _postpone_rebuilds(self) -> None:
+        """Free the disk space that unfinished rebuilds take."""
+        for content in self._order:
+            if isinstance(content, Rebuild) and content.has_files:
+                self._discard(content)
+                self._failures[content.ref] = _Failure(RETRY_S_MAX, self._now + RETRY_S_MAX)
 
     def _read(self, content: Content, read: Read) -> None:
         stream_id, bytes_max = content.stream.id, PIECE_BYTES
@@ -242,7 +316,7 @@ class Indexer:
             began = clock.now()
             try:
                 result = job()
-            except (BadIndex, NoRoom, OSError) as error:
+            except Exception as error:
                 result = error
             return result, clock.now() - began
 
@@ -255,25 +329,53 @@ class Indexer:
         done: Future[tuple[object, float]],
     ) -> None:
         result, took_s = done.result()
-        if self._contents.get(content.ref) is not content:
-            self._rest(0.0)
-        elif isinstance(result, BadIndex):
-            logger.warning("an index is not usable", extra={"reason": str(result)})
-            assert isinstance(content, TreeContent)
-            content.forget()
-            ref = content.ref
-            self._run(content, lambda: self.files.remove(ref), lambda _: None)
-        elif isinstance(result, NoRoom | OSError):
+        pause_s = 0.0
+        if isinstance(result, NoRoom):
             self._complain(content, result)
-            self._rest(AGAIN_S)
+            pause_s = AGAIN_S
+        elif isinstance(result, Exception):
+            self._fail(content, result, is_usable=not isinstance(result, BadIndex))
         else:
             self._complained.discard(content.ref)
-            then(result)
+            try:
+                then(result)
+            except Exception as error:
+                self._fail(content, error, is_usable=False)
             is_writing = self._measures.flushed_bytes != self._flushed_bytes
             self._flushed_bytes = self._measures.flushed_bytes
             is_live = isinstance(content, TreeContent) and content.is_ready
-            rest = REST_LIVE if is_live else REST_BUILDING
-            self._rest(took_s * rest if is_writing else 0.0)
+            if is_writing:
+                pause_s = took_s * (REST_LIVE if is_live else REST_BUILDING)
+        if content.pending_bytes:
+            self._pending_bytes[content.ref] = content.pending_bytes
+        else:
+            self._pending_bytes.pop(content.ref, None)
+        self._rest(pause_s)
+
+    def _is_paused(self, ref: IndexRef) -> bool:
+        failure = self._failures.get(ref)
+        return failure is not None and self._now < failure.retry_at
+
+    def _fail(self, content: Content, error: Exception, *, is_usable: bool) -> None:
+        """Pause one secondary index, twice as long as last time; rebuild it unless `is_usable`."""
+        last = self._failures.get(content.ref)
+        pause_s = RETRY_S if last is None else min(2 * last.pause_s, RETRY_S_MAX)
+        self._failures[content.ref] = _Failure(pause_s, self._now + pause_s)
+        self._report(content, error, again_in_s=pause_s)
+        if is_usable:
+            content.flush()
+        else:
+            self._discard(content)
+
+    def _report(self, content: Content, error: Exception, **facts: float) -> None:
+        self._measures.derived_work_errors["index"] += 1
+        stream, reason = content.stream.name, f"{type(error).__name__}: {error!s:.200}"
+        logger.error(
+            "building index %s of stream %s failed: %s",
+            *(content.name, stream, reason),
+            extra={"stream": stream, "index": content.name, "reason": reason, **facts},
+            exc_info=None if isinstance(error, BadIndex) else error,
+        )
 
     def _complain(self, content: Content, error: Exception) -> None:
         if content.ref not in self._complained:

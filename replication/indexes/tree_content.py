@@ -1,4 +1,4 @@
-"""The content of one secondary index on this node, and its next step.
+"""The content of one btree index on this node, and its next step.
 
 `plan` is asked on the loop; the rest says where it runs. Nothing here is replicated.
 """
@@ -7,23 +7,23 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from functools import lru_cache, partial
-from typing import Final, Protocol, TypeAlias
+from heapq import merge
+from typing import Final
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
-from ...storage.errors import CorruptBatch
 from ...storage.indexes.leapfrog import TreeView
 from ...storage.indexes.tree_check import TreeCheck, TreeSum
-from ...storage.indexes.value_tree import ValueIndex, Witness
+from ...storage.indexes.value_tree import Origin, ValueIndex, Witness
 from ...storage.indexes.values import Source, source_of
-from ..runtime import clock, memory
-from ..state.index_definitions import IndexDefinition
+from ..runtime import memory
+from ..state.machine import StateMachine
 from ..state.stream import Stream
 from .files import IndexFiles, IndexRef
 from .newest import Digested, Newest
+from .steps import Do, Plan, Read, feed_records
 
 logger = logging.getLogger(__name__)
 
@@ -43,59 +43,31 @@ FEW_RECORDS: Final = 100
 FAR_RECORDS: Final = 200_000
 """Lag in records beyond which a tree is not synced until it has caught up."""
 NEAR_RECORDS: Final = 20_000
-PRUNE_VISITS: Final = 2_000
-PRUNE_RECORDS_MIN: Final = 10_000
 CHECK_VISITS: Final = 2_000
 CHECK_STEP_S: Final = 0.1
 """Time between two steps of the check for rot: ten million entries take eight minutes."""
 CHECK_PAUSE_S: Final = 86_400.0
 """Time between two checks; the first begins once the tree has caught up."""
-
-
-@dataclass(frozen=True, slots=True)
-class Read:
-    """A step that gives `Content.digest` the batches of `[offset, end)`."""
-
-    offset: int
-    end: int
-
-
-@dataclass(frozen=True, slots=True)
-class Do:
-    """A step that runs `job` on the index thread, then `done` on the loop."""
-
-    job: Callable[[], object]
-    done: Callable[[object], None]
-
-
-Plan: TypeAlias = Read | Do | None
-
-
-class Content(Protocol):
-    stream: Stream
-    ref: IndexRef
-
-    def plan(self, now: float) -> Plan:
-        """Return the next step, on the loop; None if nothing is due."""
-
-    def digest(self, batches: Sequence[Batch], read: Read) -> object:
-        """Take in the batches read, on the index thread."""
-
-    def digested(self, result: object, read: Read, now: float) -> None:
-        """Take the result of `digest`, on the loop."""
+_SORT_ENTRIES_MAX: Final = 64_000
+_ENTRY_OVERHEAD_BYTES: Final = 48
 
 
 class TreeContent:
     """A btree index."""
 
     def __init__(
-        self, files: IndexFiles, stream: Stream, name: str, definition: IndexDefinition
+        self,
+        files: IndexFiles,
+        machine: StateMachine,
+        stream: Stream,
+        name: str,
+        ref: IndexRef,
+        source: Source,
     ) -> None:
         self.stream = stream
         self.name = name
-        self.definition = definition
-        self.ref: IndexRef = (stream.id, definition.id)
-        self.source = find_source(definition.on)
+        self.ref = ref
+        self.source = source
         self.tree: ValueIndex | None = None
         """The tree, once it is open and known to be of this stream's records."""
         self.through = 0
@@ -108,7 +80,11 @@ class TreeContent:
         """Entries added since the node started."""
         self.is_hurried = False
         """True while a search waits for records that are not in the tree yet."""
+        self.pending_bytes = 0
+        """Memory of the entries that are not committed yet."""
         self._files = files
+        self._machine = machine
+        self._must_commit = False
         self._opened: ValueIndex | None = None
         self._runs: list[list[bytes]] = []
         """Sorted lists of entries not committed yet. Changed on the index thread only."""
@@ -119,11 +95,13 @@ class TreeContent:
         self._witness: Witness | None = None
         self._pending_since: float | None = None
         self._digested_at = 0.0
-        self._pruned_below = 0
-        self._prune_at: bytes | None = None
-        self._prune_below = 0
         self._check: TreeCheck | None = None
         self._check_at = 0.0
+
+    @property
+    def is_open(self) -> bool:
+        """True once the tree has files."""
+        return self._opened is not None
 
     @property
     def is_ready(self) -> bool:
@@ -139,11 +117,15 @@ class TreeContent:
         return TreeView(self.tree, self.through, self.newest.runs, self.newest.end)
 
     def plan(self, now: float) -> Plan:
-        stream = self.stream
-        start, end = stream.log_start_offset, stream.next_offset
+        return self.plan_up_to(self.stream.next_offset, now)
+
+    def plan_up_to(self, end: int, now: float) -> Plan:
+        """Return the next step towards covering the offsets below `end`."""
+        start = self.stream.log_start_offset
         if self._opened is None:
+            origin = origin_of(self._machine, self.stream)
             return Do(
-                lambda: self._files.open_tree(self.ref, lambda at: end - at > FAR_RECORDS),
+                lambda: self._files.open_tree(self.ref, origin, lambda at: end - at > FAR_RECORDS),
                 self._was_opened,
             )
         if self.tree is None:
@@ -153,18 +135,20 @@ class TreeContent:
                 self.tree = self._opened
             else:
                 return Read(self.through - 1, self.through)
+        if not self.tree.is_open:
+            return self._begin_anew("its file could not be opened again")
         if self.reached < start:
             self.reached = start
         self._note_pending(now)
         if self._is_commit_due(now, end):
             return self._commit(end)
         if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
-            return Do(partial(_end_backfill, self.tree), _nothing)
+            return Do(partial(_end_backfill, self.tree))
         if self.reached < end:
             is_few = end - self.reached < FEW_RECORDS and now < self._digested_at + GATHER_S
             return None if is_few and self.is_ready else self._plan_taking_in(end, now)
         self._has_caught_up(end)
-        return self._plan_pruning(start, end) or self._plan_check(now)
+        return self._plan_check(now)
 
     def _has_caught_up(self, end: int) -> None:
         """Mark the tree ready if it covers `end`, the stream's end when the step was planned."""
@@ -179,7 +163,7 @@ class TreeContent:
     def _is_commit_due(self, now: float, end: int) -> bool:
         if self._pending_since is None:
             return False
-        if self._parts is not None:
+        if self._parts is not None or self._must_commit:
             return True
         if self._count >= (PART_ENTRIES if self.is_ready else BUILDING_ENTRIES_MAX):
             return True
@@ -194,17 +178,38 @@ class TreeContent:
         self._witness = opened.witness
 
     def _begin_anew(self, reason: str) -> Do:
-        logger.warning("an index is not usable, builds it anew", extra={"reason": reason})
+        logger.warning(
+            "an index is not usable, builds it anew",
+            extra={"stream": self.stream.name, "index": self.name, "reason": reason},
+        )
         self.forget()
-        return Do(partial(self._files.remove, self.ref), _nothing)
+        return Do(partial(self._files.remove, self.ref))
 
     def forget(self) -> None:
         """Begin again at the stream's start: the files are gone, or about to go."""
-        self._opened = self.tree = None
-        self.through = self.reached = self._count = 0
+        self._opened = self.tree = self.newest = None
+        self._restart_at(0, None)
+
+    def was_replaced(self) -> None:
+        """Continue from the end of the file that the tree has taken over.
+
+        Uncommitted entries are dropped: they may be of records that were removed since.
+        """
+        assert self.tree is not None
+        self._restart_at(self.tree.through, self.tree.witness)
+        if self.newest is not None:
+            self.newest = Newest(self.source, self.through)
+
+    def _restart_at(self, through: int, witness: Witness | None) -> None:
+        self.through = self.reached = through
+        self._witness = witness
         self._runs, self._parts, self._sum = [], None, TreeSum()
-        self._witness = self._pending_since = self._prune_at = self._check = None
-        self.newest = None
+        self._count = self.pending_bytes = 0
+        self._pending_since = self._check = None
+
+    def flush(self) -> None:
+        """Have the next steps commit the entries that wait in memory."""
+        self._must_commit = True
 
     # ---- taking in
 
@@ -218,22 +223,22 @@ class TreeContent:
         if self.tree is None:
             return batches[0] if batches else None
         entries: list[bytes] = []
-        reached = paused_at = read.offset
-        for batch in batches:
-            entries += self.source.entries(records_of(batch, read))
-            reached = batch.next_offset
-            if reached - paused_at >= FEW_RECORDS or batch.codec:
-                clock.sleep(0)  # lets a waiting thread have Python's lock
-                paused_at = reached
-        witness = (batches[-1].term, batches[-1].index) if batches else None
+
+        def take(records: Sequence[StoredRecord]) -> int:
+            found = self.source.entries(records)
+            entries.extend(found)
+            return len(found)
+
+        reached, witness = feed_records(batches, read, self.source, take)
         return self._gather(Digested(reached, entries, witness))
 
     def _gather(self, digested: Digested) -> Digested:
         """Keep entries for the next commit, on the index thread."""
-        digested.entries.sort()
-        self._runs.append(digested.entries)
-        self._sum = self._sum.plus(TreeSum.of(digested.entries))
-        return digested
+        entries = _sorted(digested.entries)
+        self._sum = self._sum.plus(TreeSum.of(entries))
+        self._runs.append(entries)
+        self.pending_bytes += sum(map(len, entries)) + _ENTRY_OVERHEAD_BYTES * len(entries)
+        return digested._replace(entries=entries)
 
     def digested(self, result: object, read: Read, now: float) -> None:
         if self.tree is None:
@@ -275,6 +280,7 @@ class TreeContent:
                 raise
             if is_last:
                 self._runs, self._parts, self._sum = [], None, TreeSum()
+                self.pending_bytes = 0
                 if tree.is_backfilling:
                     memory.give_back()
             return is_last
@@ -286,31 +292,10 @@ class TreeContent:
                 self._count = 0
                 if self.newest is not None:
                     self.newest.committed(reached)
-                self._pending_since = None
+                self._pending_since, self._must_commit = None, False
                 self._has_caught_up(end)
 
         return Do(job, done)
-
-    # ---- pruning
-
-    def _plan_pruning(self, start: int, end: int) -> Plan:
-        """Look at all entries, a few at a time, once enough of them are of trimmed records."""
-        tree = self.tree
-        assert tree is not None
-        if self._prune_at is None:
-            if start - self._pruned_below < max(PRUNE_RECORDS_MIN, (end - start) // 4):
-                return None
-            self._prune_at, self._prune_below = b"", start
-            self._check = None
-        at, below = self._prune_at, self._prune_below
-
-        def done(next_at: object) -> None:
-            assert next_at is None or isinstance(next_at, bytes)
-            self._prune_at = next_at
-            if next_at is None:
-                self._pruned_below = below
-
-        return Do(lambda: tree.prune(at, below, PRUNE_VISITS), done)
 
     # ---- rot
 
@@ -370,14 +355,29 @@ def find_source(on: str) -> Source:
         return source_of("key")._replace(values=lambda record: (), entries=lambda records: [])
 
 
-def records_of(batch: Batch, read: Read) -> list[StoredRecord]:
-    try:
-        records = batch.records()
-    except CorruptBatch:
-        return []  # its bytes are those that were appended: nobody can read records from them
-    if batch.base_offset >= read.offset and batch.next_offset <= read.end:
-        return records
-    return [record for record in records if read.offset <= record.offset < read.end]
+def origin_of(machine: StateMachine, stream: Stream) -> Origin:
+    """Return the origin of a tree that begins to read the stream now."""
+    # The files may still have records that the list of segments counts as removed.
+    removed = 0 if is_compacting(machine, stream) else stream.next_offset - stream.segments.count
+    return Origin(removed, stream.log_start_offset, machine.log_time)
+
+
+def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = None) -> bool:
+    """Return whether a compaction of the stream, or of `offset`, has not reached the files yet."""
+    return any(
+        stream_id == stream.id
+        and not run.side
+        and (offset is None or run.base_offset <= offset < run.end_offset)
+        for stream_id, run in machine.compactions
+    )
+
+
+def _sorted(entries: list[bytes]) -> list[bytes]:
+    """Sort entries; one record may have too many for `sort`, which holds Python's lock."""
+    if len(entries) <= _SORT_ENTRIES_MAX:
+        return sorted(entries)
+    starts = range(0, len(entries), _SORT_ENTRIES_MAX)
+    return list(merge(*[sorted(entries[at : at + _SORT_ENTRIES_MAX]) for at in starts]))
 
 
 def _end_backfill(tree: ValueIndex) -> None:
@@ -385,7 +385,3 @@ def _end_backfill(tree: ValueIndex) -> None:
     # Entries and pages by the ten thousand: of what is free by now, a node that has built an index
     # of five million would keep 150 MB.
     memory.give_back()
-
-
-def _nothing(_: object) -> None:
-    """Drop a job's result."""

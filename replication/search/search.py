@@ -12,7 +12,8 @@ from typing import Final
 from ...storage.indexes.leapfrog import Items, Matched, find_matches
 from ...storage.indexes.value_tree import BadIndex
 from ..errors import OffsetTrimmed
-from ..indexes.files import IndexFiles
+from ..indexes.files import FilterName, IndexFiles
+from ..indexes.filter_content import filter_name
 from ..state.stream import Stream
 from .downward import Descent
 from .fetched import RecordCache
@@ -93,7 +94,7 @@ class Search(Scan):
                 return range(hits[done], offsets.stop), False
             if page.is_full or len(hits) < count or not offsets:
                 return offsets, False
-        # A key that was written a million times keeps its entries; its segments may be tiny by now.
+        # Entries of compacted records stay until the tree is rebuilt; their segments may be tiny.
         return offsets, not page.records and self._fetched.records[hits[-1]] is None
 
     async def _look_up(
@@ -186,37 +187,37 @@ class Search(Scan):
             return top, start
         return top, self.stream.segments.base_of(top - 1)
 
-    def _filtered(self, at: int, *, is_down: bool) -> list[tuple[int, int]]:
-        """Return the ranges of consecutive segments with filters, from `at` up or down."""
+    def _filtered(self, at: int, *, is_down: bool) -> list[FilterName]:
+        """Return the filters of consecutive segments, from `at` up or down."""
         content = self._filter_term.filters if self._filter_term is not None else None
-        if content is None or content.ends is None:
+        if content is None or content.built is None:
             return []
-        rows: list[tuple[int, int]] = []
+        rows: list[FilterName] = []
         sealed = self.stream.segments.sealed_from(at - 1 if is_down else at, is_down=is_down)
         for row in sealed:
-            is_filtered = content.ends.get(row.base_offset) == row.end_offset
+            is_filtered = (name := filter_name(row)) in content.built
             if not is_filtered or row.base_offset in self._maybe or len(rows) == _FILTERS_A_JOB:
                 break
-            rows.append((row.base_offset, row.end_offset))
+            rows.append(name)
         return rows
 
-    async def _judge(self, rows: list[tuple[int, int]]) -> int:
+    async def _judge(self, rows: list[FilterName]) -> int:
         """Return how many of the segments, from the first on, certainly have no match."""
         assert self._filter_term is not None
         content, points = self._filter_term.filters, self._filter_term.points
         assert content is not None
         ref = content.ref
 
-        def job() -> tuple[int, int | None]:
-            for number, (base_offset, end_offset) in enumerate(rows):
-                found = self._files.filter_of(ref, base_offset, end_offset)
+        def job() -> tuple[int, FilterName | None]:
+            for number, name in enumerate(rows):
+                found = self._files.filter_of(ref, name)
                 if found is None or any(point in found for point in points):
-                    return number, base_offset if found is None else None
+                    return number, name if found is None else None
             return len(rows), None
 
         skipped, bad = await self._reader.run(job)
         if bad is not None:
-            content.forget(bad)
+            content.discard(bad)
         if skipped < len(rows):
             self._maybe.add(rows[skipped][0])
         self._counts.skipped += skipped

@@ -1,18 +1,21 @@
 """A Bloom filter of one sealed segment: which values its records certainly do not have.
 
-    head   magic "CUTEBLM1" │ crc u32, of everything after it │ base_offset u64 │ end_offset u64 │
-           length u16, identity (names the index)                           little-endian
-    rest   the filter, as rbloom saves it
+    head    magic "CUTEBLM2" │ crc u32, of everything after it │ base_offset u64 │ end_offset u64 │
+            length u16, identity (names the index)                           little-endian
+    layers  each: length u32, a filter as rbloom saves it
 
-The filter is derived: a missing or damaged one is rebuilt. It stays valid when compaction removes
-records from its segment.
+The first layer has room for one value per record. Arrays may have more, and how many is not known
+in advance: when a layer is full, a larger one is added.
+
+The filter is derived: a missing or damaged one is rebuilt, and so is one with another magic, which
+changes whenever `values.py` extracts other values.
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Final
 
 from crc32c import crc32c
@@ -25,8 +28,15 @@ if TYPE_CHECKING:
 
 FALSE_POSITIVES: Final = 0.005
 FILE_BYTES_MAX: Final = 64 << 20
-_MAGIC: Final = b"CUTEBLM1"
-_CRC = struct.Struct("<I")
+CAPACITY_MAX: Final = 32_000_000
+"""Values that all layers together have room for, in under FILE_BYTES_MAX; more of them only raise
+the rate of false positives.
+"""
+_LATER_FALSE_POSITIVES: Final = 0.001
+"""Rate of each layer after the first: the layers' rates add up."""
+_GROWTH: Final = 4
+_MAGIC: Final = b"CUTEBLM2"
+_CRC = _LENGTH = struct.Struct("<I")
 _HEAD = struct.Struct("<QQH")
 _BIAS: Final = 1 << 127
 
@@ -34,30 +44,48 @@ _BIAS: Final = 1 << 127
 class SegmentFilter:
     """A Bloom filter of the values of the records in `[base_offset, end_offset)`."""
 
-    def __init__(self, base_offset: int, end_offset: int, bloom: Bloom | None = None) -> None:
+    def __init__(
+        self, base_offset: int, end_offset: int, records: int, layers: Iterable[Bloom] = ()
+    ) -> None:
+        """Make an empty filter for this many `records`, or one of saved `layers`."""
         self.base_offset = base_offset
         self.end_offset = end_offset
-        if bloom is None:
-            from rbloom import Bloom
-
-            bloom = Bloom(max(1, end_offset - base_offset), FALSE_POSITIVES, _hash)
-        self._bloom = bloom
+        self._layers = list(layers)
+        self._capacity = 0
+        self._room = 0
+        """Values that the last layer can still take."""
+        if not self._layers:
+            self._add_layer(max(1, records), FALSE_POSITIVES)
 
     @property
     def size_bytes(self) -> int:
-        return self._bloom.size_in_bits // 8
+        return sum(layer.size_in_bits for layer in self._layers) // 8
 
-    def add(self, values: Iterable[bytes]) -> None:
-        self._bloom.update(values)
+    def add(self, values: Collection[bytes]) -> None:
+        """Add values, and a layer if they do not fit."""
+        if len(self._layers) > 1 or len(values) > self._room:
+            values = [value for value in dict.fromkeys(values) if value not in self]
+        if len(values) > self._room and self._capacity < CAPACITY_MAX:
+            self._add_layer(max(len(values), _GROWTH * self._capacity), _LATER_FALSE_POSITIVES)
+        self._layers[-1].update(values)
+        self._room -= len(values)
+
+    def _add_layer(self, capacity: int, false_positives: float) -> None:
+        from rbloom import Bloom
+
+        capacity = min(capacity, CAPACITY_MAX - self._capacity)
+        self._layers.append(Bloom(capacity, false_positives, _hash))
+        self._capacity, self._room = self._capacity + capacity, capacity
 
     def __contains__(self, value: bytes) -> bool:
         """Tell whether a record may have the value; False is certain."""
-        return value in self._bloom
+        return any(value in layer for layer in self._layers)
 
     def save(self, path: str, identity: bytes) -> None:
         """Replace the file, unsynced: a crash leaves the old one, the new one, or a bad one."""
         head = _HEAD.pack(self.base_offset, self.end_offset, len(identity))
-        rest = head + identity + self._bloom.save_bytes()
+        layers = (layer.save_bytes() for layer in self._layers)
+        rest = b"".join([head, identity, *(_LENGTH.pack(len(each)) + each for each in layers)])
         temporary = f"{path}.tmp"
         with open(temporary, "wb") as file:
             file.write(_MAGIC + _CRC.pack(crc32c(rest)) + rest)
@@ -69,7 +97,7 @@ def load_filter(path: str, identity: bytes) -> SegmentFilter | None:
     """Return the filter in the file; None if it is missing, damaged or of another `identity`."""
     try:
         with open(path, "rb") as file:
-            data = file.read(FILE_BYTES_MAX + 1)
+            data = file.read(min(os.fstat(file.fileno()).st_size, FILE_BYTES_MAX + 1))
     except OSError:
         return None
     start = len(_MAGIC) + _CRC.size
@@ -83,8 +111,12 @@ def load_filter(path: str, identity: bytes) -> SegmentFilter | None:
         return None
     from rbloom import Bloom
 
-    bloom = Bloom.load_bytes(bytes(rest[_HEAD.size + length :]), _hash)
-    return SegmentFilter(base_offset, end_offset, bloom)
+    layers, rest = [], rest[_HEAD.size + length :]
+    while rest:
+        end = _LENGTH.size + _LENGTH.unpack_from(rest)[0]
+        layers.append(Bloom.load_bytes(bytes(rest[_LENGTH.size : end]), _hash))
+        rest = rest[end:]
+    return SegmentFilter(base_offset, end_offset, 0, layers)
 
 
 def _hash(value: bytes) -> int:

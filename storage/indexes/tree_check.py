@@ -39,9 +39,6 @@ class TreeSum(NamedTuple):
     def plus(self, other: TreeSum) -> TreeSum:
         return TreeSum(self.entries + other.entries, (self.digest + other.digest) % _MODULUS)
 
-    def minus(self, other: TreeSum) -> TreeSum:
-        return TreeSum(self.entries - other.entries, (self.digest - other.digest) % _MODULUS)
-
 
 class TreeCheck:
     """One walk over all entries, in steps; between steps entries may be added, but not removed."""

@@ -38,29 +38,6 @@ class Found(NamedTuple):
     """The last entry visited; None if the range has no more."""
 
 
-def prune_entries(
-    transaction: lmdb.Transaction, at: bytes, below: int, visits_max: int
-) -> tuple[list[bytes], bytes | None]:
-    """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.
-
-    Returns the removed keys, and the key to go on from: None at the end.
-    """
-    removed: list[bytes] = []
-    with transaction.cursor() as cursor:
-        is_there = cursor.set_range(at)
-        for _ in range(visits_max):
-            if not is_there:
-                return removed, None
-            key = bytes(cursor.key())
-            if split(key).offset < below:
-                removed.append(key)
-                cursor.delete()
-                is_there = cursor.key() != b""  # an empty key: past the last entry
-            else:
-                is_there = cursor.next()
-        return removed, bytes(cursor.key()) if is_there else None
-
-
 def find_entries(
     cursor: lmdb.Cursor,
     start: bytes,

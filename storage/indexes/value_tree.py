@@ -1,7 +1,7 @@
 """One secondary index on disk: an LMDB B+tree of (value, offset).
 
     entries                                                            tree_entries.py
-    key 0   msgpack [version, identity, through, witness, entries, digest]
+    key 0   msgpack [version, identity, through, witness, entries, digest, origin]
 
 - `through`: every record below this offset that has a value is in the tree. It is written in one
   transaction with the entries, so it is never ahead of them.
@@ -9,6 +9,8 @@
   torn, of another format or another node is removed and rebuilt. LMDB has no checksums, so only a
   walk over all entries notices rot inside a page: `entries` and `digest` are the sum of those below
   `through` (`tree_check.py`).
+- Entries are never deleted. `origin` tells whether records were removed since the tree was begun;
+  then a new tree takes its place (`replace_with`).
 - A commit syncs, except in a back-fill. Then the file `backfilling` holds the machine's boot id,
   and the tree is trusted only within that boot, while the kernel still has all its pages.
 
@@ -35,7 +37,7 @@ from ..errors import StorageError
 from ..filesystem import OS_FILES, make_folders, share_owner
 from .lmdb_file import boot, why_torn, write_durably
 from .tree_check import TreeCheck, TreeSum
-from .tree_entries import FIRST_KEY, META_KEY, Found, find_entries, prune_entries, split
+from .tree_entries import META_KEY, Found, find_entries
 
 if TYPE_CHECKING:
     import lmdb
@@ -44,7 +46,8 @@ logger = logging.getLogger(__name__)
 
 SLICE_ENTRIES: Final = 1000
 """The number of entries put at a time while holding the GIL: about a millisecond's work."""
-_VERSION: Final = 2
+_VERSION: Final = 3
+"""The format, and the values that `values.py` extracts: a tree of another version is rebuilt."""
 _MAP_BYTES_MIN: Final = 1 << 26
 _MARK: Final = "backfilling"
 
@@ -60,6 +63,18 @@ class NoRoom(StorageError):
     """The disk is full; nothing of the transaction was kept."""
 
 
+class Origin(NamedTuple):
+    """The state of the stream before the tree's first record was read."""
+
+    removed: int = 0
+    """Number of records that compaction or the removal of segments had taken."""
+    log_start_offset: int = 0
+    log_time: int = 0
+
+
+_NO_ORIGIN: Final = Origin()
+
+
 class _TreeMeta(msgspec.Struct, frozen=True, array_like=True):
     version: int
     identity: bytes
@@ -67,6 +82,7 @@ class _TreeMeta(msgspec.Struct, frozen=True, array_like=True):
     witness: Witness | None
     entries: int
     digest: int
+    origin: Origin = _NO_ORIGIN
 
 
 class _Snapshot(NamedTuple):
@@ -78,7 +94,8 @@ class _Snapshot(NamedTuple):
 class ValueIndex:
     """A secondary index that maps values to the offsets of their records; `open` makes one."""
 
-    def __init__(self, folder: str, identity: bytes, *, durable: bool) -> None:
+    def __init__(self, folder: str, identity: bytes, origin: Origin, *, durable: bool) -> None:
+        self.origin = origin
         self.through = 0
         self.witness: Witness | None = None
         self._sum = TreeSum()
@@ -94,14 +111,20 @@ class ValueIndex:
 
     @classmethod
     def open(
-        cls, folder: str, identity: bytes, *, backfill: bool, durable: bool = True
+        cls,
+        folder: str,
+        identity: bytes,
+        *,
+        backfill: bool,
+        durable: bool = True,
+        origin: Origin = _NO_ORIGIN,
     ) -> ValueIndex:
         """Open or create the tree in `folder`; `identity` names the index it must hold. Blocks.
 
         With `backfill` nothing is synced until `end_backfill`; without `durable` nothing ever is.
-        Raises NoRoom, OSError.
+        `origin` is that of a new tree. Raises NoRoom, OSError.
         """
-        index = cls(folder, identity, durable=durable)
+        index = cls(folder, identity, origin, durable=durable)
         reason = index._why_not()
         if reason is None:
             try:
@@ -115,9 +138,14 @@ class ValueIndex:
             "an index is not usable, builds it anew", extra={"path": folder, "reason": reason}
         )
         shutil.rmtree(folder)
-        index = cls(folder, identity, durable=durable)
+        index = cls(folder, identity, origin, durable=durable)
         index._open(backfill=backfill)
         return index
+
+    @property
+    def is_open(self) -> bool:
+        """False after `close`, and after a failure to map the file again."""
+        return self._snapshot is not None
 
     def _why_not(self) -> str | None:
         """Return why the folder's files must not be opened, None if they may be."""
@@ -145,9 +173,11 @@ class ValueIndex:
             is_empty = not transaction.stat()["entries"]
         if packed is not None or not is_empty:
             meta = _decode(packed)
-            if meta.version != _VERSION or meta.identity != self._identity:
+            if meta.version != _VERSION:
+                raise BadIndex(f"expected index format {_VERSION}, got {meta.version}")
+            if meta.identity != self._identity:
                 raise BadIndex("it is another index's")
-            self.through, self.witness = meta.through, meta.witness
+            self.through, self.witness, self.origin = meta.through, meta.witness, meta.origin
             self._sum = TreeSum(meta.entries, meta.digest)
         self._show_commit()
 
@@ -223,7 +253,9 @@ class ValueIndex:
         self._show_commit()
 
     def _meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
-        return msgspec.msgpack.encode(_TreeMeta(_VERSION, self._identity, through, witness, *total))
+        return msgspec.msgpack.encode(
+            _TreeMeta(_VERSION, self._identity, through, witness, *total, self.origin)
+        )
 
     def _write(self, entries: Sequence[bytes], meta: bytes) -> None:
         with self._env.begin(write=True) as transaction:
@@ -292,23 +324,28 @@ class ValueIndex:
         finally:
             self._reading.release()
 
-    def prune(self, at: bytes, below: int, visits_max: int) -> bytes | None:
-        """Remove entries of offsets below `below` among the `visits_max` entries from key `at` on.
+    def replace_with(self, other: ValueIndex) -> None:
+        """Take over the file of `other`, which is closed; a crash leaves either file in place.
 
-        Returns the key to go on from, None at the end. Raises BadIndex, NoRoom.
+        Raises BadIndex, NoRoom, OSError; this tree may be closed then.
         """
-        with _translating_errors(), self._env.begin(write=True) as transaction:
-            removed, next_at = prune_entries(transaction, max(at, FIRST_KEY), below, visits_max)
-            counted = (key for key in removed if split(key).offset < self.through)
-            total = self._sum.minus(TreeSum.of(counted))
-            if removed:
-                transaction.put(META_KEY, self._meta(self.through, self.witness, total))
-        self._sum = total
-        self._show_commit()
-        return next_at
+        with _translating_errors():
+            if self._durable:
+                other._env.sync(True)
+        other.close()
+        data = f"{self._folder}/data.mdb"
+        # Freeing a large file takes long. While it is open, that waits until readers are back.
+        with open(data, "rb"), self._without_readers():
+            self._env.close()
+            os.replace(f"{other._folder}/data.mdb", data)
+            self.through, self.witness, self._sum = other.through, other.witness, other._sum
+            self.origin = other.origin
+            self._map()
+        if self._durable:
+            OS_FILES.sync_folder(self._folder)
 
     def begin_check(self) -> TreeCheck:
-        """Begin a walk over all entries, to be ended before anything is pruned. Raises BadIndex."""
+        """Begin a walk over all entries, to be ended before `replace_with`. Raises BadIndex."""
         with _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
         if self.through and packed != self._meta(self.through, self.witness, self._sum):

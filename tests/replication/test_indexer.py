@@ -198,19 +198,6 @@ def test_files_of_what_is_gone_are_removed(node: Indexed, tmp_path: Path) -> Non
     assert not (tmp_path / "0000000001").exists()
 
 
-def test_entries_of_trimmed_records_are_pruned(
-    node: Indexed, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("cute_logger.replication.indexes.tree_content.PRUNE_RECORDS_MIN", 10)
-    fill(node, 60)
-    node.define("i", "btree", "key")
-    node.settle()
-    node.trim(50)
-    node.settle()
-    assert entries(node) == 10
-    assert node.find("i", ONE) == [51, 56]
-
-
 def test_a_tree_that_lost_an_entry_is_built_again(
     node: Indexed, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -24,7 +24,6 @@ from cute_logger.replication.types import AskedTerm
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes import leapfrog
-from cute_logger.storage.indexes.values import source_of
 from support.extent import extent
 from support.indexed import Indexed
 
@@ -175,7 +174,7 @@ def test_the_indexer_takes_over_what_searches_have_decoded(node: Indexed, monkey
     node.settle()
     content = node.indexer.tree(node.stream, node.stream.indexes["tag"].id)
     opened = content.tree
-    monkeypatch.delattr(tree_content, "records_of")
+    monkeypatch.delattr(tree_content, "feed_records")
     for number in range(40):
         node.append(event("E", ["all", f"own{number}"]))
         assert node.first_match([item(tag=[f"own{number}"])], number - 1) == number
@@ -207,7 +206,7 @@ def test_a_condition_that_takes_few_seeks_needs_no_thread(committed: Counting) -
     assert committed.first_match([item(tag=["own7"])], 7) is None
     assert committed.jobs == 0
     assert committed.first_match([item(tag=["half0"]) + item(tag=["half1"])], -1) == 100
-    assert committed.first_match([item(tag=[f"new{n}" for n in range(9)])], -1) is None
+    assert committed.first_match([item(tag=[f"new{n}" for n in range(17)])], -1) is None
     assert committed.jobs == 2
 
 
@@ -302,21 +301,3 @@ def test_a_few_records_gather_before_the_indexer_takes_a_step(node: Indexed) -> 
     assert tree.plan(now + 2 * tree_content.GATHER_S) == tree_content.Read(0, 1)
     node.append(*[event("E", ["a"])] * tree_content.FEW_RECORDS)
     assert tree.plan(now) == tree_content.Read(0, node.stream.next_offset)
-
-
-@pytest.mark.parametrize("kind", ["btree", "bloom"])
-def test_files_of_a_build_without_arrays_are_not_trusted(
-    node: Indexed, kind: str, monkeypatch
-) -> None:
-    with monkeypatch.context() as older:
-        for module in ("tree_content", "filter_content"):
-            name = f"cute_logger.replication.indexes.{module}.find_source"
-            older.setattr(name, lambda on: source_of("header:none"))
-        node.define("tag", kind, "header:tags[]")
-        for _ in range(3):
-            node.append(event("E", ["a"], [LONG * 20]))
-        node.settle()
-        node.crash()
-    node.open()
-    node.settle()
-    assert node.find("tag", Asked(eq=b"a")) == [0, 1, 2]

@@ -11,8 +11,8 @@ from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filte
 
 @pytest.fixture
 def kept(tmp_path: Path) -> Path:
-    built = SegmentFilter(100, 1100)
-    built.add(b"%d" % number for number in range(1000))
+    built = SegmentFilter(100, 1100, 1000)
+    built.add([b"%d" % number for number in range(1000)])
     built.save(str(tmp_path / "f"), b"me")
     return tmp_path / "f"
 
@@ -38,7 +38,7 @@ def test_only_what_was_written_is_used(kept: Path) -> None:
 
 
 def test_an_empty_segment_has_a_filter(tmp_path: Path) -> None:
-    SegmentFilter(5, 5).save(str(tmp_path / "f"), b"")
+    SegmentFilter(5, 5, 0).save(str(tmp_path / "f"), b"")
     found = load_filter(str(tmp_path / "f"), b"")
     assert found is not None
     assert b"x" not in found

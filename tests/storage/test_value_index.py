@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.storage.indexes.tree_check import TreeSum
 from cute_logger.storage.indexes.tree_entries import Found, entry
-from cute_logger.storage.indexes.value_tree import BadIndex, ValueIndex
+from cute_logger.storage.indexes.value_tree import BadIndex, Origin, ValueIndex
 from support.growing_index import check
 
 ALL = range(10**9)
@@ -96,17 +96,19 @@ def test_the_map_grows(open_index, monkeypatch: pytest.MonkeyPatch) -> None:
     assert len(look(index, b"\1", b"\xff").hits) == 6000
 
 
-def test_entries_of_trimmed_records_go_a_few_at_a_time(open_index) -> None:
-    index = open_index()
+@pytest.mark.parametrize("backfill", [False, True])
+def test_a_tree_takes_over_the_file_of_another(open_index, path: Path, backfill: bool) -> None:
+    index = open_index(backfill=backfill)
     fill(index, 100)
-    at: bytes | None = b""
-    steps = 0
-    while at is not None:
-        at = index.prune(at, 90, 30)
-        steps += 1
-    assert steps == 4
-    assert sorted(offsets(look(index, b"\1", b"\xff"))) == list(range(90, 100))
-    assert open_index().through == 100
+    other = ValueIndex.open(f"{path}.new", b"me", backfill=False, origin=Origin(90, 90, 7))
+    fill(other, 10, start=90)
+    index.replace_with(other)
+    fill(index, 5, start=100)
+    for _ in range(2):
+        assert sorted(offsets(look(index, b"\1", b"\xff"))) == list(range(90, 105))
+        assert (index.through, index.origin) == (105, (90, 90, 7))
+        check(index)
+        index = open_index()
 
 
 @pytest.mark.parametrize(
@@ -148,25 +150,10 @@ def test_a_sound_tree_passes_the_check_whatever_is_done_to_it(open_index) -> Non
     fill(index, 500, start=500)
     while not index.check(walk, 100):
         pass
-    assert index.prune(b"", 200, 10_000) is None
     check(index)
     index = open_index()
     check(index)
-    assert len(look(index, b"\1", b"\xff").hits) == 800
-
-
-@pytest.mark.parametrize("visits", [3, 10, 10_000])
-def test_it_passes_the_check_when_its_last_entry_is_pruned(open_index, visits: int) -> None:
-    """LMDB is behind the end then, where the next entry looks like one with an empty key."""
-    index = open_index()
-    entries = [entry(b"\5%03d\0\0" % (999 - number), number) for number in range(20)]
-    index.add(sorted(entries), 20, (1, 20))
-    for below in (10, 20):
-        at: bytes | None = b""
-        while at is not None:
-            at = index.prune(at, below, visits)
-        check(index)
-    assert look(index, b"\1", b"\xff").hits == []
+    assert len(look(index, b"\1", b"\xff").hits) == 1000
 
 
 def test_parts_that_a_crash_left_are_counted_once(open_index) -> None:
