@@ -60,9 +60,13 @@ export function ago(at) {
   return passed < 1_000 ? "just now" : `${about(passed)} ago`;
 }
 
+/** Whether a date can hold this many ms. A record's timestamp may be any 63-bit number. */
+const isDate = (at) => !Number.isNaN(new Date(at).getTime());
+
 /** A moment, as short as today allows. */
 export function time(at, withMs = false) {
   if (at == null) return NOTHING;
+  if (!isDate(at)) return `${at} ms`;
   const moment = new Date(at);
   const now = new Date();
   const part = withMs ? `.${String(moment.getMilliseconds()).padStart(3, "0")}` : "";
@@ -78,7 +82,7 @@ const whole = new Intl.DateTimeFormat("en-GB", {
 });
 
 /** A moment in full, with its zone: `24 Dec 2026, 13:33:37 CET`. */
-export const moment = (at) => (at == null ? NOTHING : whole.format(at));
+export const moment = (at) => (at != null && isDate(at) ? whole.format(at) : time(at));
 
 export function list(texts) {
   return new Intl.ListFormat("en", { type: "conjunction" }).format(texts);

@@ -190,3 +190,15 @@ async def test_a_search_says_how_far_it_has_come(shared_cluster: ProcessCluster,
     await tab.goto(f"{shared_cluster.url('n1')}/#/streams/far?by=key&q=k")
     await tab.locator(".columns", has_text="Offset").wait_for()
     await tab.get_by_text("1 record, and no more.").wait_for()
+
+
+async def test_a_timestamp_beyond_any_date_is_shown_as_a_number(
+    shared_cluster: ProcessCluster, visit
+) -> None:
+    await shared_cluster.leader()
+    async with AsyncClient(shared_cluster.url("n1")) as log:
+        await log.create_stream("nanoseconds")
+        await log.produce("nanoseconds", "v", timestamp=1_700_000_000 * 10**9)
+    tab = await visit(f"{shared_cluster.url('n1')}/#/streams/nanoseconds")
+    await tab.locator(".offset").click()
+    await tab.locator("dd", has_text="1700000000000000000 ms").wait_for()

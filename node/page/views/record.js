@@ -52,7 +52,7 @@ function Whole({ stream, record }) {
       <dt>Offset</dt>
       <dd><a href=${address}>${count(record.offset)}</a></dd>
       <dt>Time</dt>
-      <dd>${moment(record.timestamp)} <small>${new Date(record.timestamp).toISOString()}</small></dd>
+      <dd>${moment(record.timestamp)} <small>${new Date(record.timestamp).toJSON()}</small></dd>
       ${record.key != null &&
       html`<dt>Key</dt>
         <dd class="data">${record.key}</dd>`}
