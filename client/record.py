@@ -108,10 +108,11 @@ def record_of(
     Raises TypeError for a wrong type; ValueError for a `Record` together with `key`, `headers` or
     `timestamp`, and for a timestamp out of range.
     """
+    is_copy = False
     if isinstance(value, Record):
         if key is not None or headers is not None or timestamp is not None:
             raise ValueError("a Record brings its own key, headers and timestamp")
-        record = value
+        record, is_copy = value, value.offset is not None
         value, key = record.value, record.key
         headers, timestamp = record.headers, record.timestamp
         header_list = super(Record, record).header_list
@@ -120,7 +121,7 @@ def record_of(
     return Record(
         value=_bytes_of("value", value),
         key=_bytes_of("key", key),
-        headers=_checked_headers(headers) if headers else NO_HEADERS,
+        headers=_checked_headers(headers, is_copy=is_copy) if headers else NO_HEADERS,
         timestamp=_checked_timestamp(timestamp) if timestamp is not None else None,
     )
 
@@ -166,9 +167,11 @@ def utf8(name: str, text: str) -> bytes:
         raise ValueError(f"{name}: {strange!r} is no character; give bytes in its place") from None
 
 
-def _checked_headers(headers: object) -> Mapping[str, str]:
+def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
+    """Return headers to send; a copy of a stored record keeps any `cute-not-before` as it is."""
     if isinstance(headers, ShownHeaders):
-        _due_ms(headers)
+        if not is_copy:
+            _due_ms(headers)
         return mapping_of(pairs_of(headers))
     if not isinstance(headers, Mapping):
         raise TypeError(f"headers: a mapping is wanted, not {type(headers).__name__}")
@@ -177,7 +180,7 @@ def _checked_headers(headers: object) -> Mapping[str, str]:
             raise TypeError(f"headers: names and values are str, not {name!r}: {text!r}")
     # Convert subclasses to plain str: the packer refuses them.
     checked = {str.__str__(name): str.__str__(text) for name, text in headers.items()}
-    if (name := due_header(checked)) is not None:
+    if not is_copy and (name := due_header(checked)) is not None:
         checked[name] = str(_due_ms(checked))  # older nodes understand only ms
     return checked
 

@@ -135,11 +135,11 @@ def pack_transaction(
 def record_from(shape: Mapping[str, Any]) -> Record:
     """Return a record as a read answers it, from JSON or msgpack. Raises MalformedAnswer."""
     try:
-        headers, pairs = from_stored(shape.get("headers") or NO_HEADERS), shape.get("header_list")
+        headers, pairs = shape.get("headers") or NO_HEADERS, shape.get("header_list")
         return Record(
             bytes_from(shape, "value"),
             bytes_from(shape, "key"),
-            headers if pairs is None else merged(headers, pairs),
+            from_stored(headers) if pairs is None else merged(headers, pairs),
             shape.get("timestamp"),
             shape.get("offset"),
         )

@@ -47,13 +47,14 @@ async def lines_of(
     is_raw: bool = False,
     forms: list[str] | None = None,
     has_pauses: bool = False,
+    bytes_max: int = LINE_BYTES_MAX,
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield the lines of the descriptor `file` without their newline, as they arrive.
 
     Nothing but b"\\n" ends a line; a last line without it is a line, too. Text is read as `plain`
     does, which fills `forms`, unless it `is_raw`. With `has_pauses` an empty list says that nothing
     more has come for a while. Raises OSError, NoPlainText, and click.ClickException for a line
-    above 16 MiB.
+    above `bytes_max`.
     """
     rest: list[bytes] = []
     rest_bytes = 0
@@ -68,8 +69,8 @@ async def lines_of(
             yield complete
         rest.append(tail)
         rest_bytes += len(tail)
-        if rest_bytes > LINE_BYTES_MAX:
-            told = f"line {count + 1} is longer than {LINE_BYTES_MAX} bytes"
+        if rest_bytes > bytes_max:
+            told = f"line {count + 1} is longer than {bytes_max} bytes"
             raise click.ClickException(f"{told}; --rows takes an array of JSON apart")
     if last := b"".join(rest):
         yield [last]

@@ -146,6 +146,8 @@ class _Target:
 
     async def add(self, record: Record, said: bytes, size: int) -> None:
         """Add a record whose line has `size` bytes; `said` is that line as `record_in` gives it."""
+        if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
+            await self.send()
         self._lines.update(said)
         self._keys.append(f"import-{self._lines.hexdigest()}")
         self._batch.append(record)
@@ -227,7 +229,9 @@ def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
             shape["timestamp"] = parse_moment(shape["timestamp"])
         if "offset" not in shape:
             _check_time(shape.get("timestamp"))
-        return record_of(record_from(shape)), said, source
+        given = record_from(shape)
+        # With its offset it stays a copy, whose headers the client leaves as they are.
+        return msgspec.structs.replace(record_of(given), offset=given.offset), said, source
     except MalformedAnswer as error:
         reasons = {binascii.Error: "it has no good base64", AttributeError: "headers are an object"}
         raise NoRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error

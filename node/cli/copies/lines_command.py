@@ -16,7 +16,7 @@ from itertools import count
 import click
 
 from ..connect import connected, is_pattern, json_option, on_loop, server_option
-from ..lines import lines_of, opened, retyped, tell_file
+from ..lines import LINE_BYTES_MAX, lines_of, opened, retyped, tell_file
 from ..order.gaps import ReadPages, past_gaps, skip_gaps_option
 from ..order.log import read_order
 from ..output import print_json, progress
@@ -26,6 +26,8 @@ from .importing import Importing, NoRecord
 from .other_forms import PLAIN_TEXT, Form, form_of
 from .rows import rows_of, rows_option
 
+_EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
+"""Upper bound of an exported line: JSON spells a control character in six bytes."""
 _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 """Programs that undo the encodings which `lines_of` understands and other tools do not."""
 
@@ -88,7 +90,7 @@ async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_
             progress("imported") as count_more,
         ):
             importing, numbers = Importing(client, stream, count_more), count(1)
-            found = lines_of(source, forms=forms, has_pauses=True)
+            found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
             async with aclosing(found) as lines:
                 with importing.accounted():
                     async for some in lines:

@@ -272,4 +272,4 @@ def batches(records: Iterable[StoredRecord]) -> Iterator[list[StoredRecord]]:
 
 def _sent(record: StoredRecord) -> Record:
     headers = from_stored(record.headers)
-    return Record(record.value, record.key, headers, record.timestamp)
+    return Record(record.value, record.key, headers, record.timestamp, record.offset)
