@@ -18,13 +18,22 @@ from typing import Any, Final
 
 import msgspec
 
+from ..replication.derived_work import FAILED, UNDECODABLE
+
 logger = logging.getLogger(__name__)
 
 LINES_KEPT: Final = 200
 QUIET_S: Final = 10.0
 """Least time between two lines about the same event, for events that any client can cause."""
 _RATE_LIMITED: Final = frozenset(
-    {"refused a connection", "refused a node", "request failed", "a follower's read failed"}
+    {
+        "refused a connection",
+        "refused a node",
+        "request failed",
+        "a follower's read failed",
+        FAILED,
+        UNDECODABLE,
+    }
 )
 """Events that an unauthenticated client can cause hundreds of times a second."""
 _EXHAUSTED: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)

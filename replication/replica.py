@@ -65,7 +65,7 @@ class Replica:
         self._peers = Peers(
             config.id, config.raft_address, config.address, config.http_url, config.certificates
         )
-        self._measures = Measures(file_limit=descriptors.file_limit())
+        self.measures = Measures(file_limit=descriptors.file_limit())
         self._opening = asyncio.Lock()
         self._is_stopping = False
         self._alarms = Alarms()
@@ -105,7 +105,7 @@ class Replica:
                 removed = self._engine.machine.groups.jobs.removed
                 removed.flush(clock.now(), is_leader=self.status.is_leader)
             if self._is_real:
-                self._measures.open_files = descriptors.open_files()
+                self.measures.open_files = descriptors.open_files()
             asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _open(self) -> None:
@@ -126,7 +126,7 @@ class Replica:
             ),
             runtime=self._runtime,
             files=self._disk,
-            measures=self._measures,
+            measures=self.measures,
         )
         for part in (
             self.reads,

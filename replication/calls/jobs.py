@@ -21,10 +21,12 @@ from ...common.moments import due_header, due_ms
 from ...common.removed_jobs import COMPACTED, RemovedJobs
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
+from ..derived_work import reported
 from ..engine.clocks import Clocks
 from ..engine.engine import TICK_S, Engine
 from ..errors import OffsetTrimmed, unknown_stream
 from ..open_jobs import JobInfo
+from ..search.parts import size_of
 from ..state.commands import OfferJobs, ReleaseLease, WorkJobs
 from ..state.group_work import jobs_name
 from ..state.groups import unknown_group
@@ -110,9 +112,11 @@ class Jobs:
             for batch in batches:
                 end = bisect_left(offsets, batch.next_offset)
                 wanted = offsets[at:end]
-                for record in batch.records_at(wanted):
+                with reported(self._engine.measures, "jobs", stream):
+                    records = batch.records_at(wanted)
+                for record in records:
                     found.append(record)
-                    size += len(record.value or b"") + len(record.key or b"")
+                    size += size_of(record)
                     at = bisect_left(offsets, record.offset + 1)
                     if size >= bytes_max:
                         return found, at
@@ -322,7 +326,8 @@ class Jobs:
             return
         if not batches:
             raise unknown_stream(stream.name)
-        records, end = self._look_into(batches, start, count)
+        with reported(self._engine.measures, "jobs", stream.name):
+            records, end = self._look_into(batches, start, count)
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )

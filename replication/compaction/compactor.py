@@ -13,7 +13,8 @@ the leader new passes.
 
 A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
 read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
-that is whole, it keeps what it has.
+that is whole, it keeps what it has. The same goes for a merge that raises. If a step of the leader
+raises, that stream is left out for a while. Only the disk's errors stop the node.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from typing import Any
 
 from ...storage.errors import DamagedBatch
 from ...storage.segments.offset_index import POSITION_MAX
+from ..derived_work import report
 from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
 from ..peers.fetcher import PIECE_BYTES, Fetcher, Steps
@@ -39,8 +41,9 @@ from ..state.commands import CompactStream
 from ..state.compacted_run import CompactedRun
 from ..state.file_work import PendingRun
 from ..state.segment_table import SegmentRow
+from ..state.stream import Stream
 from .fetched_segment import FetchedSegment
-from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_damage
+from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_error
 from .schedule import due_ends, due_pass
 from .settling import ROOM_FACTOR, NoRoom, due_link
 
@@ -53,6 +56,8 @@ WAIT_S = 0.05
 """Pause while segments are on their way to the files."""
 AGAIN_S = 1.0
 """Pause after a failure."""
+FAILED_PAUSE_S = 60.0
+"""Time for which the leader leaves out a stream on which one of its steps has raised."""
 BEHIND_MAX = 16
 """Pending runs beyond which the compactor works without pauses; those that wait for room count."""
 FIRST_REQUEST = 1 << 32
@@ -95,6 +100,8 @@ class Compactor:
         self._settle_at = 0.0
         self._settled_last = 0
         """Id of the stream whose link this node began to settle last."""
+        self._failed_at: dict[int, float] = {}
+        """Time of the last error in a step of the leader, by stream id."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
@@ -221,15 +228,25 @@ class Compactor:
                     self._end(own)
                     self._settle_at = 0.0
             work = self._work = RunWork(self._stream_files, stream_id, run, made)
-        self._run(partial(or_damage, work.step), partial(self._run_stepped, work))
+        self._run(partial(or_error, work.step), partial(self._run_stepped, work))
 
-    def _run_stepped(self, work: RunWork, done: Future[tuple[int, Outcome] | DamagedBatch]) -> None:
+    def _run_stepped(self, work: RunWork, done: Future[tuple[int, Outcome] | Exception]) -> None:
         result = done.result()
         if isinstance(result, DamagedBatch):
             self._spend(0)
             self._forget_work()
             self._pause_until(clock.now() + AGAIN_S)
             self._repairs.report(work.stream_id, result, partial(self._repaired, work))
+            return
+        if isinstance(result, Exception):
+            self._spend(0)
+            self._forget_work()
+            self._pause_until(clock.now() + AGAIN_S)
+            if self._is_next(work.run):
+                streams = self._machine.streams.values()
+                name = next(each.name for each in streams if each.id == work.stream_id)
+                report(self._measures, "compaction", name, result)
+                self._begin_fetch(work.stream_id, work.run)
             return
         size, outcome = result
         self._spend(size)
@@ -316,7 +333,7 @@ class Compactor:
         draft = next((each for each in self._drafts if each.proposed is None), None)
         if draft is not None:
             self._drafts.rotate(-1)
-            self._run(partial(or_damage, draft.work.step), partial(self._draft_stepped, draft))
+            self._run(partial(or_error, draft.work.step), partial(self._draft_stepped, draft))
 
     def _due_pass(self, now: float) -> PassWork | None:
         if now < self._look_at:
@@ -326,7 +343,7 @@ class Compactor:
         if self._machine.feature_level >= 3:
             for end in due_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
-        plan = due_pass(streams, self._log_ms())
+        plan = due_pass(self._workable(now), self._log_ms())
         if plan is None:
             return None
         plan = plan._replace(keeps_places=self._machine.feature_level >= 6)
@@ -336,21 +353,31 @@ class Compactor:
         if not self._machine.sides or now < self._settle_at:
             return None
         self._settle_at = now + AGAIN_S  # unless this one is settled
-        plan = due_link(self._machine.streams.values(), self._settled_last)
+        plan = due_link(self._workable(now), self._settled_last)
         if plan is None or not self._has_room(plan.link.size_bytes):
             return None
         self._settled_last = plan.stream_id
         return LinkWork(self._stream_files, plan)
 
+    def _workable(self, now: float) -> Iterator[Stream]:
+        """Return the streams on which no step has failed lately."""
+        failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
+        self._failed_at = failed
+        return (each for each in self._machine.streams.values() if each.id not in failed)
+
     def _has_room(self, size: int) -> bool:
         return (self._capacity.free_bytes or 0) > ROOM_FACTOR * size
 
-    def _draft_stepped(self, draft: _Draft, done: Future[Step | DamagedBatch | None]) -> None:
+    def _draft_stepped(self, draft: _Draft, done: Future[Step | Exception | None]) -> None:
         step, work = done.result(), draft.work
-        if isinstance(step, DamagedBatch):
+        if isinstance(step, Exception):
             self._spend(0)
             self._end(draft)
-            self._repairs.report(work.plan.stream_id, step)
+            if isinstance(step, DamagedBatch):
+                self._repairs.report(work.plan.stream_id, step)
+            else:
+                self._failed_at[work.plan.stream_id] = clock.now()
+                report(self._measures, "compaction", work.plan.name, step)
             return
         self._spend(step.size if step is not None else 0)
         if draft not in self._drafts:

@@ -15,6 +15,7 @@ from ...storage.compaction.planner import PlannedMerge, Planner
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ...storage.log.log import Log
 from ...storage.segments.names import SegmentName
+from ..derived_work import DISK_ERRORS
 from ..disk.stream_files import StreamFiles
 from ..state.compacted_run import CompactedRun
 from .schedule import Pass
@@ -32,12 +33,19 @@ class Outcome(Enum):
     DIFFERS = "not what the leader made"
 
 
-def or_damage(step: Callable[[], T]) -> T | DamagedBatch:
-    """Take a step; damage that it meets is returned, to be repaired."""
+def or_error(step: Callable[[], T]) -> T | Exception:
+    """Take a step; return damage, to be repaired, and any error that is not the disk's.
+
+    A failed swap poisons its log, so the node still stops at its next write to that stream.
+    """
     try:
         return step()
     except DamagedBatch as damage:
         return damage
+    except DISK_ERRORS:
+        raise
+    except Exception as error:
+        return error
 
 
 def run_of(run: CompactedRun) -> Run:

@@ -23,6 +23,7 @@ from typing import Final, NamedTuple
 from ...storage.batches.batch import Batch
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
 from ...storage.indexes.value_tree import BadIndex, NoRoom
+from ..derived_work import UNDECODABLE
 from ..disk.stream_files import StreamFiles
 from ..measures import Measures
 from ..repair.scrub import Damages
@@ -306,6 +307,13 @@ class Indexer:
     def _digest(self, content: Content, read: Read, batches: Sequence[Batch]) -> None:
         def digested(result: object) -> None:
             content.digested(result, read, clock.now())
+            for offset, reason in read.undecodable.items():
+                self._measures.derived_work_errors["index"] += 1
+                logger.warning(
+                    UNDECODABLE,
+                    *(content.name, content.stream.name, offset, reason),
+                    extra={"stream": content.stream.name, "index": content.name},
+                )
 
         self._run(content, partial(content.digest, batches, read), digested)
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol, TypeAlias
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.kafka import UNREADABLE
 from ...storage.batches.record import StoredRecord, row_size
 from ...storage.errors import CorruptBatch
 from ...storage.indexes.value_tree import Witness
-from ...storage.indexes.values import Source
+from ...storage.indexes.values import Source, is_placeholder
 from ..runtime import clock
 from ..state.stream import Stream
 from .files import IndexRef
@@ -30,6 +31,8 @@ class Read:
 
     offset: int
     end: int
+    undecodable: dict[int, str] = field(default_factory=dict, compare=False)
+    """Why batches gave no records, or only placeholders, by base offset; the step fills it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,8 +108,11 @@ def _records_of(batch: Batch, read: Read) -> tuple[list[StoredRecord], int]:
     try:
         body = batch.unpacked()
         records = batch.records(body)
-    except CorruptBatch:
+    except CorruptBatch as error:
+        read.undecodable[batch.base_offset] = error.reason
         return [], 0  # its bytes are those that were appended: nobody can read records from them
+    if batch.codec and records and is_placeholder(records[0]):
+        read.undecodable[batch.base_offset] = records[0].headers[UNREADABLE]
     if batch.base_offset < read.offset or batch.next_offset > read.end:
         records = [record for record in records if read.offset <= record.offset < read.end]
     return records, len(body)

@@ -39,13 +39,13 @@ import msgspec
 from crc32c import crc32c
 from xxhash import xxh3_128_digest
 
-from ..errors import CorruptBatch, IncompleteBatch
+from ..errors import CorruptBatch, IncompleteBatch, UnpacksTooLarge
 from ..filesystem import Buffer
 from .codec import CODEC_KAFKA, CODEC_NONE, unpack
-from .kafka import pick_rows
+from .kafka import TOO_LARGE, pick_rows, placeholder
 from .packed_rows import PackedRows, one_row
 from .places import CODEC_PLACED, PlacedRun, decode_places, without_places
-from .record import Row, StoredRecord, decode_rows, decode_sparse_rows
+from .record import Row, StoredRecord, decode_rows, decode_sparse_rows, encode_rows
 
 BATCH_HEADER_SIZE: Final = 96
 BATCH_BYTES_MAX: Final = 16 * 1024 * 1024
@@ -128,9 +128,15 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
         """Return the decompressed body.
 
         Raises CorruptBatch; its subclass UnpacksTooLarge if the body is above `bytes_max`. A Kafka
-        batch gives placeholders instead (`kafka.py`).
+        batch gives placeholders instead (`kafka.py`). So does any batch that exceeds the default
+        limit: 0.3.0 could store such dead letters.
         """
-        return unpack(self.codec, self.body, bytes_max)
+        try:
+            return unpack(self.codec, self.body, bytes_max)
+        except UnpacksTooLarge:
+            if bytes_max < BODY_BYTES_MAX or not self.is_dense:
+                raise
+            return encode_rows([placeholder(TOO_LARGE)] * self.count)
 
     def records(self, unpacked: Buffer | None = None) -> list[StoredRecord]:
         """Decode the body; raises CorruptBatch if it is not what the header says.

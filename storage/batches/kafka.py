@@ -50,6 +50,7 @@ KAFKA_RECORDS_MAX: Final = 100_000
 NO_TIMESTAMP: Final = -1
 UNREADABLE: Final = "cute-unreadable"
 """The header of records that cannot be decoded; its value is the reason, in a word or two."""
+TOO_LARGE: Final = "too large"
 
 _MAGIC: Final = 2
 _PLACE: Final = struct.Struct(">qiibI")
@@ -67,7 +68,6 @@ _GROWTH_MAX: Final = 16
 that are not UTF-8 grow most: ninefold."""
 _DELTA_BYTES_MAX: Final = 5
 """Bytes that a native row grows by once compaction has left a hole in its batch."""
-_TOO_LARGE: Final = "too large"
 _TIMESTAMPS: Final = 2**63
 _WINDOW_LOG_MAX: Final = 27
 """The largest zstd window, as a power of two: enough for every compression level."""
@@ -228,7 +228,7 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
     else:
         sparse = [(*row, delta) for row, delta in zip(rows, deltas, strict=True)]
         unpacked = encode_sparse_rows(sparse)
-    return unpacked if len(unpacked) <= bytes_max else _unreadable(batch, _TOO_LARGE)
+    return unpacked if len(unpacked) <= bytes_max else _unreadable(batch, TOO_LARGE)
 
 
 def is_small(batch: KafkaBatch, bytes_max: int) -> bool:
@@ -238,7 +238,7 @@ def is_small(batch: KafkaBatch, bytes_max: int) -> bool:
     try:
         _records_of(batch, bytes_max)
     except _Nonsense as error:
-        return str(error) != _TOO_LARGE
+        return str(error) != TOO_LARGE
     return True
 
 
@@ -250,13 +250,18 @@ def expands_beyond(batch: KafkaBatch, bytes_max: int) -> bool:
     try:
         rows, _ = _rows_of(batch, _records_of(batch, bytes_max))
     except _Nonsense as error:
-        return str(error) == _TOO_LARGE
+        return str(error) == TOO_LARGE
     return len(encode_rows(rows)) > bytes_max
+
+
+def placeholder(reason: str) -> Row:
+    """Return the row that stands for a record that cannot be decoded."""
+    return None, None, {UNREADABLE: reason}, None
 
 
 def _unreadable(batch: KafkaBatch, reason: str) -> bytes:
     """Return a native body of placeholder records that name the `reason`."""
-    row: Row = (None, None, {UNREADABLE: reason}, None)
+    row = placeholder(reason)
     if batch.is_dense:
         return encode_rows([row] * batch.count)
     first = batch.base_offset
@@ -341,7 +346,7 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
     try:
         return bytes(unpack(packed, bytes_max))
     except UnpacksTooLarge:
-        raise _Nonsense(_TOO_LARGE) from None
+        raise _Nonsense(TOO_LARGE) from None
     except CorruptBatch:
         raise _Nonsense(name) from None
 

@@ -176,14 +176,18 @@ def _key_entries(records: Iterable[StoredRecord]) -> list[bytes]:
         if len(key) <= TEXT_BYTES_MAX and 0 not in key
         else _TEXT_TAG + escaped(key) + _END + _OFFSET(record.offset)
         for record in records
-        if (key := record.key) is not None or (record.value is None and _missing(record))
+        if (key := record.key) is not None or is_placeholder(record)
     ]
 
 
 def _missing(record: StoredRecord) -> Sequence[Value]:
     """Return the values of a record that has nothing in a source: UNKNOWN for a placeholder."""
-    is_placeholder = record.value is None and record.key is None and UNREADABLE in record.headers
-    return (UNKNOWN,) if is_placeholder else ()
+    return (UNKNOWN,) if is_placeholder(record) else ()
+
+
+def is_placeholder(record: StoredRecord) -> bool:
+    """Return whether a record stands for one that cannot be decoded."""
+    return record.value is None and record.key is None and UNREADABLE in record.headers
 
 
 def _key(record: StoredRecord) -> Sequence[Value]:

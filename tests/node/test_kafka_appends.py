@@ -272,3 +272,11 @@ async def test_no_condition_holds_over_records_that_cannot_be_decoded(orders, is
         problem = await orders.refused("POST", RECORDS, "condition_failed", json=body(-1, name))
         assert problem["actual"] == 1
         await orders.call("POST", RECORDS, status=200, json=body(2, name))
+
+
+async def test_an_index_reports_the_records_that_it_cannot_decode(orders, caplog) -> None:
+    await produce(orders, expanding(BODY_BYTES_MAX + 1))
+    await define_index(orders)
+    await orders.until(lambda: orders.replica.measures.derived_work_errors["index"])
+    assert "of stream orders" in caplog.text
+    assert "the batch at offset 0 cannot be decoded (too large)" in caplog.text

@@ -9,6 +9,8 @@ from typing import Any
 import pytest
 from msgspec import structs
 
+from cute_logger.replication.compaction import compactor
+from cute_logger.replication.compaction.merging import RunWork
 from cute_logger.replication.compaction.schedule import pass_over
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import InvalidRequest, StreamImmutable
@@ -28,8 +30,10 @@ from cute_logger.replication.state.retention import kept_from
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.types import Append
+from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.compaction.bitmap import pack_bitmap
+from cute_logger.storage.compaction.newest_offsets import NewestOffsets
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.log.state import Compacted
 from cute_logger.storage.segments.names import SegmentName
@@ -360,3 +364,53 @@ async def test_reads_show_the_same_from_memory_and_from_files(
     node = cluster.running["n2"]
     await until(lambda: node.status.ready, "n2 has caught up")
     assert await everything(node, "t") == seen[0]
+
+
+def compaction_errors(node: Replica) -> int:
+    return node.status.vitals().measures.derived_work_errors["compaction"]
+
+
+async def test_an_error_in_a_pass_holds_up_that_stream_only(
+    make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    add = NewestOffsets.add
+
+    def failing(newest: NewestOffsets, batch: Batch) -> bool:
+        if any(record.key == b"bad" for record in batch.records()):
+            raise UnicodeError("half a character")
+        return add(newest, batch)
+
+    monkeypatch.setattr(NewestOffsets, "add", failing)
+    node = await (await make_cluster(1, FAST)).leader()
+    streams = node._engine.machine.streams
+
+    async def fill(name: str) -> None:
+        await node.writes.create_stream(name, COMPACT, timeout_s=60)
+        body = encode_records([Record(bytes(3000), name.encode())])
+        for _ in range(4):
+            await node.writes.append(Append(name, body, 1, 3000), timeout_s=60)
+
+    await fill("bad")
+    await until(lambda: compaction_errors(node), "the error to be counted")
+    assert "compaction of stream bad failed: UnicodeError: half a character" in caplog.messages
+    await fill("good")
+    await until(lambda: streams["good"].cleaned_until, "the other stream to be compacted")
+    assert (compaction_errors(node), len(await everything(node, "bad"))) == (1, 4)
+    monkeypatch.setattr(NewestOffsets, "add", add)
+    monkeypatch.setattr(compactor, "FAILED_PAUSE_S", 0.0)
+    await until(lambda: streams["bad"].cleaned_until, "the pass to be retried")
+
+
+async def test_a_follower_whose_merge_fails_fetches_the_segment(
+    make_cluster: MakeCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(work: RunWork, merge: object) -> int:
+        raise RecursionError
+
+    monkeypatch.setattr(RunWork, "_make", failing)  # the leader has its segment already
+    cluster = await make_cluster(3, FAST)
+    await (await cluster.leader()).writes.create_stream("t", COMPACT, timeout_s=60)
+    for _ in range(5):
+        await append(cluster, 0, bytes(1500))
+    await until_compacted(cluster, tmp_path)
+    assert sum(compaction_errors(node) > 0 for node in cluster.running.values()) >= 2

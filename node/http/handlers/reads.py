@@ -206,6 +206,17 @@ async def _describe(
 async def answered(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
+    """Return records of the request's stream in the response's format; report a failure."""
+    try:
+        return await _converted(request, records)
+    except Exception as error:
+        request.context.note_read_error(request.names["stream"], error)
+        raise
+
+
+async def _converted(
+    request: Request, records: list[StoredRecord]
+) -> Sequence[TextRecord | StoredRecord]:
     """Return the records ready for msgpack or JSON, whichever the client prefers."""
     if prefers_msgpack(request):
         return [as_packed(each) if HEADER_LIST in each.headers else each for each in records]

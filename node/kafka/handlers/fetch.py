@@ -90,7 +90,12 @@ class _Reading:
             name = self._call.name_of(topic)
             stream = self._call.broker.topics.stream_of(name, partition["index"])
             self._call.check("read", stream=stream)
-            await self._read(answer, stream, partition)
+            try:
+                await self._read(answer, stream, partition)
+            except Exception as error:
+                if not isinstance(error, Refusal):
+                    self._context.note_read_error(stream, error)
+                raise
         except Exception as error:
             self.is_over = True
             answer["error"] = refusal_of(error).number

@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
-from ....replication.errors import NotReady, UnknownStream
+from ....replication.derived_work import report
+from ....replication.errors import NotReady, ReplicationError, UnknownStream
 from ....replication.measures import Vitals
 from ....replication.replica import Replica
 from ....replication.runtime.descriptors import descriptor_shares
@@ -190,6 +191,12 @@ class Context:
             return self.live_replica().reads.stream_config(stream)
         except UnknownStream:
             return {}
+
+    def note_read_error(self, stream: str, error: BaseException) -> None:
+        """Report an error in decoding or converting a stream's records, unless it is a refusal."""
+        is_refusal = isinstance(error, Problem | ReplicationError)
+        if isinstance(error, Exception) and not is_refusal and self.replica is not None:
+            report(self.replica.measures, "conversion", stream, error)
 
     def request_id(self, given: str | None) -> str:
         """Return the client's request id if it is well-formed, else a new one."""

@@ -158,8 +158,9 @@ async def read_page(
         else:
             take = partial(_take_up, page, query)
             await take_batches(context, page, result.batches, bytes_max, take)
-    except BaseException:
+    except BaseException as error:
         context.answers.give_back(page.held_bytes)
+        context.note_read_error(stream.name, error)
         raise
     return page
 

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from ....common.units import KiB
 from ....replication.state.dedupe import body_digest
 from ....replication.types import Append, StreamConfig
+from ....storage.batches.batch import BODY_BYTES_MAX
 from ....storage.batches.codec import CODEC_NONE, CODECS, pack
 from ...stream_settings import KAFKA_CODECS
 
@@ -47,8 +48,11 @@ def _with_body(append: Append, codec: int, packed: bytes) -> Append:
 
 
 def _codec_for(config: StreamConfig, append: Append) -> int:
-    """Return the codec to use; none if already compressed, or the setting is unknown."""
-    if append.codec != CODEC_NONE:
+    """Return the codec to use; none if already compressed, or the setting is unknown.
+
+    Nor is a body compressed that no reader could unpack: the replica has to see its size.
+    """
+    if append.codec != CODEC_NONE or len(append.body) > BODY_BYTES_MAX:
         return CODEC_NONE
     name = str(config.get("compression.type"))
     return CODECS.get(KAFKA_CODECS.get(name, name), CODEC_NONE)

@@ -17,7 +17,7 @@ import msgspec
 
 from ....replication.state.dedupe import body_digest
 from ....storage.batches.batch import Batch
-from ....storage.batches.codec import codec_name
+from ....storage.batches.codec import codec_name, unpack
 from ....storage.batches.record import decode_rows, row_size
 from ....storage.errors import CorruptBatch, UnpacksTooLarge
 from ....storage.filesystem import Buffer
@@ -50,7 +50,7 @@ def contents_of(batch: Batch, bytes_max: int) -> Contents:
     Raises Problem; UnpacksTooLarge if its records take more than `bytes_max`.
     """
     try:
-        body = batch.unpacked(bytes_max)
+        body = unpack(batch.codec, batch.body, bytes_max)
         _check_count(batch, body)
         sizes, keyless, newest = _of_bare_records(body, batch.count) or _of_any_records(body)
     except UnpacksTooLarge:
