@@ -44,6 +44,8 @@ async def test_folder_of_0_3_0_keeps_its_indexes_kafka_group_and_open_transactio
         async with AsyncClient(node.urls) as client, kafka(("127.0.0.1", node.http["n1"])) as end:
             assert (await end.ask("Heartbeat", **kept["member"]))["error"] == 0
             assert await level_6.facts(client) == kept["said"]
+            found = await client.query("school", [("name", "eve")])  # the index was rebuilt
+            assert [each.value for each in found.records] == [level_6.NAN_RECORD]
             await level_6.commit_large(end, kept["producer"])
             assert [each.value async for each in client.read_iter("open")] == level_6.LARGE
             await busy.write(client, 30)
