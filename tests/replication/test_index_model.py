@@ -13,6 +13,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from cute_logger.replication.errors import UnknownKey
+from cute_logger.replication.indexes import rebuild, steps
 from cute_logger.replication.indexes import tree_content as index_contents
 from cute_logger.replication.search.terms import Asked, Terms
 from cute_logger.storage.batches.record import Record, StoredRecord
@@ -21,7 +22,7 @@ from support.indexed import Indexed
 
 KEYS = [None, b"", b"a", b"b", b"\0", b"\0\xff", b"long" * 200, b"long" * 200 + b"er"]
 SCALARS = [None, True, False, 0, 1, 1.5, -3, 2**63, 2**63 + 1, "a", "b", "", "long" * 200]
-ONS = ["key", "header:h", "value:/v", "value:/v/0"]
+ONS = ["key", "header:h", "value:/v", "value:/v/0", "value:/v/*"]
 TERMS = [b"", b"a", b"b", b"1", b"1.5", b"null", b"true", b'"1"', b"\0", b"long" * 200]
 
 keys = st.sampled_from(KEYS)
@@ -29,7 +30,7 @@ values = st.one_of(
     st.none(),
     st.sampled_from([b"plain", b"[", b"\x81\xa1v\x01"]),
     st.sampled_from(SCALARS).map(lambda scalar: json.dumps({"v": scalar}).encode()),
-    st.sampled_from(SCALARS).map(lambda scalar: json.dumps({"v": [scalar]}).encode()),
+    st.sampled_from(SCALARS).map(lambda scalar: json.dumps({"v": [scalar, "a"]}).encode()),
 )
 records = st.builds(
     Record, value=values, key=keys, headers=st.sampled_from([{}, {"h": "a"}, {"h": "b"}])
@@ -59,6 +60,9 @@ def expected(records: list[StoredRecord], on: str, asked: Asked) -> list[int]:
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(index_contents, "PART_ENTRIES", 7)
     monkeypatch.setattr(index_contents, "BUILDING_ENTRIES_MAX", 20)
+    monkeypatch.setattr(rebuild, "REMOVED_RECORDS_MIN", 2)
+    monkeypatch.setattr(steps, "STEP_VALUES", 3)
+    monkeypatch.setattr(steps, "_SLICE_BYTES", 20)
 
 
 class IndexMachine(RuleBasedStateMachine):
@@ -66,7 +70,7 @@ class IndexMachine(RuleBasedStateMachine):
     def begin(self) -> None:
         self.folder = tempfile.mkdtemp()
         self.node = Indexed(self.folder)
-        self.node.create()
+        self.node.create(**{"cleanup.policy": "compact"})
         self.records: list[StoredRecord] = []
         self.indexes: dict[str, tuple[str, str]] = {}
 
@@ -105,6 +109,17 @@ class IndexMachine(RuleBasedStateMachine):
         name = data.draw(st.sampled_from(sorted(self.indexes)))
         assert self.node.drop(name) is None
         del self.indexes[name]
+
+    @precondition(lambda self: self.records and all(each.key is not None for each in self.records))
+    @rule()
+    def compact(self) -> None:
+        self.node.compact(before_swap=self.node.turn)
+        newest = {record.key: record for record in self.records}
+        self.records = [record for record in self.records if newest[record.key] is record]
+
+    @rule()
+    def pass_a_day(self) -> None:
+        self.node.pass_time(rebuild.AGE_MS)
 
     @rule(count=st.sampled_from([1, 3, 50]))
     def build(self, count: int) -> None:

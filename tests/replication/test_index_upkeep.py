@@ -25,7 +25,7 @@ from cute_logger.storage.batches.record import Record, StoredRecord
 from cute_logger.storage.indexes import values
 from cute_logger.storage.indexes.segment_filter import SegmentFilter
 from cute_logger.storage.indexes.value_tree import BadIndex, ValueIndex
-from support.builds import LEVEL_5, command_of
+from support.builds import LEVEL_6, command_of
 from support.indexed import Indexed
 
 MIB = 1 << 20
@@ -430,7 +430,7 @@ def test_files_of_a_released_build_are_rebuilt_once(
     node: Indexed, kind: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     build = tmp_path_factory.mktemp("build")
-    released = [*command_of(LEVEL_5, build), sys.executable, "-c", RELEASED_INDEXER]
+    released = [*command_of(LEVEL_6, build), sys.executable, "-c", RELEASED_INDEXER]
     node.append(Record(b'{"v": "a7", "score": NaN}'), record("b"))
     node.seal()
     node.define("i", kind, "value:/v")
