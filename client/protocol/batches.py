@@ -193,7 +193,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
     records: list[Record] = []
     next_offset, position, looked_at = cut.start, 0, 0
     view = memoryview(batches)
-    limit = len(view) if cut.limit is None else cut.limit
+    limit = sys.maxsize if cut.limit is None else cut.limit
     while position < len(view) and len(records) < limit:
         try:
             header = _HEADER.unpack_from(view, position)
@@ -201,6 +201,9 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
             raise MalformedAnswer("the batches end early") from error
         data = view[position : position + header[4]]
         _check(header, data)
+        if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
+            position += header[4]
+            continue
         body = _unpacked(header[3], data[HEADER_SIZE:])
         if looked_at and looked_at + len(body) > cut.bytes_max:
             return records, next_offset

@@ -10,6 +10,9 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
+from ...common.units import MiB
 from ..answers.streams import Page
 from ..errors import SessionLost, UnknownStream
 from ..partitions import tell_of_partitions
@@ -18,8 +21,8 @@ from ..protocol.frames import PageHead
 from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
 
-_UNPACKED_BYTES_MAX = 1 << 62
-"""A limit that is never reached: the node has already sized the page."""
+_UNPACKED_BYTES_MAX = 4 * MiB
+"""Decompressed bytes of one page. Nodes size pushed pages by stored bytes, so one may give many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +58,8 @@ class PushedPages:
         self._polls_only = polls_only
         self._subscription: Subscription | None = None
         self._next_offset: int | None = None
+        self._rest: tuple[PageHead, bytes] | None = None
+        """The pushed page of which only a part was decoded, with the offset of the rest."""
 
     async def page(self, offset: int | None) -> Page:
         """Return the page at `offset`: the next one pushed, or the first of a new subscription."""
@@ -77,9 +82,12 @@ class PushedPages:
                 )
                 if self._subscription is None:
                     return None
-            head, batches = await self._caller.next_page(self._subscription)
+            head, batches = self._rest or await self._caller.next_page(self._subscription)
             tell_of_partitions(self.stream, head.partitions)
             page = _page_of(self.stream, head, batches)
+            self._rest = None
+            if page.next_offset < head.next_offset:
+                self._rest = replace(head, offset=page.next_offset), batches
         except SessionLost:
             self.close()
             if self._seen is None:
@@ -111,18 +119,18 @@ class PushedPages:
 
     def close(self) -> None:
         """Tell the node that no more pages are wanted."""
-        subscription, self._subscription = self._subscription, None
+        subscription, self._subscription, self._rest = self._subscription, None, None
         if subscription is not None:
             subscription.close()
 
 
 def _page_of(stream: str, head: PageHead, batches: bytes) -> Page:
     cut = Cut(head.offset, head.next_offset, None, _UNPACKED_BYTES_MAX)
-    records, _ = records_in(batches, cut)
+    records, next_offset = records_in(batches, cut)
     return Page(
         stream,
         records,
-        head.next_offset,
+        next_offset if batches else head.next_offset,
         head.log_start_offset,
         head.high_watermark,
         head.index,

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import msgspec
 from aiohttp import web
 
+from ...common.units import MiB
+from ...storage.batches.batch import BATCH_BYTES_MAX
 from ..requests.admission.access import STRANGER
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, TABLE, Problem, describe
@@ -20,6 +23,11 @@ from .request import Request
 PROBLEM: Final = "application/problem+json"
 WRITE_TIMEOUT_S: Final = 60.0
 """Longest wait for a client to receive a write; then its connection is aborted."""
+_WHOLE_BYTES_MAX: Final = 4 * MiB
+"""Largest body that is written in one piece."""
+_SLICE_BYTES: Final = 1 * MiB
+_ENCODED_PER_WEIGHT: Final = 4
+"""Bytes of records that are encoded in the time that decoding one takes."""
 
 _to_json = msgspec.json.Encoder().encode
 _to_msgpack = msgspec.msgpack.Encoder().encode
@@ -119,8 +127,52 @@ async def deliver(request: Request, response: web.Response) -> None:
     """
     await begin(request, response)
     async with delivering(request):
+        body = response.body
+        if isinstance(body, bytes) and len(body) > _WHOLE_BYTES_MAX and request.method != "HEAD":
+            response.body = None
+            await write_in_slices(response, body)
         await response.write_eof()
     response.body = None
+
+
+async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:
+    """Write a large body without the copies that the transport would make of it in one callback."""
+    for start in range(0, len(data), _SLICE_BYTES):
+        if start:
+            await asyncio.sleep(0)
+        await response.write(data[start : start + _SLICE_BYTES])
+
+
+async def deliver_records(
+    request: Request, body: object, held_bytes: int, *, size: int = 0, may_refuse: bool = True
+) -> web.Response:
+    """Encode and send a body whose records hold `held_bytes` of the answer budget.
+
+    `size` is the size of the records, if that may be more than they hold.
+    JSON escaping can make the response six times as large as the records, so the difference is
+    counted, too. Raises Problem `throttled` if it does not fit and the caller `may_refuse`.
+    """
+    context = request.context
+    encode = partial(_to_msgpack if prefers_msgpack(request) else _to_json, body)
+    weight = max(size, held_bytes) // _ENCODED_PER_WEIGHT
+    data = await context.live_replica().reads.decoder.run(weight, encode)
+    # A page counts as the smallest budget at most, or the largest record could never be read.
+    more = max(0, min(len(data), BATCH_BYTES_MAX) - held_bytes)
+    try:
+        if more:
+            context.answers.take(more, more)
+    except Problem:
+        if may_refuse:
+            raise
+        more = 0
+    try:
+        response = web.Response(
+            body=data, content_type=MSGPACK if prefers_msgpack(request) else JSON
+        )
+        await deliver(request, response)
+    finally:
+        context.answers.give_back(more)
+    return response
 
 
 def prefers_msgpack(request: Request) -> bool:

@@ -39,7 +39,10 @@ class Source(Protocol):
         """Wait until there may be something behind `position`."""
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
-        """Return the next events before `end` and the position behind them; None at a gap."""
+        """Return the next events before `end` and the position behind them.
+
+        Returns None at a gap, and for a page that is too large to share.
+        """
 
     def heartbeat(self, position: int) -> bytes: ...
 

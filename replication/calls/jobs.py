@@ -34,6 +34,7 @@ from ..state.jobs.queue import JobQueue
 from ..state.machine import StateMachine
 from ..state.stream import Stream
 from ..types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
+from .decoder import INLINE_WEIGHT, batch_weight
 from .groups import Groups, check_jobs_level
 from .reads import Reads
 from .writes import Writes
@@ -111,12 +112,14 @@ class Jobs:
                 raise unknown_stream(stream)
             for batch in batches:
                 end = bisect_left(offsets, batch.next_offset)
-                wanted = offsets[at:end]
+                if end == at:
+                    continue
+                pick = partial(_sized_records, batch, offsets[at:end])
                 with reported(self._engine.measures, "jobs", stream):
-                    records = batch.records_at(wanted)
-                for record in records:
+                    records = await self._reads.decoder.run(batch_weight(batch), pick)
+                for record, record_bytes in records:
                     found.append(record)
-                    size += size_of(record)
+                    size += record_bytes
                     at = bisect_left(offsets, record.offset + 1)
                     if size >= bytes_max:
                         return found, at
@@ -327,7 +330,9 @@ class Jobs:
         if not batches:
             raise unknown_stream(stream.name)
         with reported(self._engine.measures, "jobs", stream.name):
-            records, end = self._look_into(batches, start, count)
+            batches, weight = _next_batches(batches, start + count)
+            look = partial(self._look_into, batches, start, count)
+            records, end = await self._reads.decoder.run(weight, look)
         command = OfferJobs(
             work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
         )
@@ -376,6 +381,27 @@ class Jobs:
             return max(0, due_ms(not_before) - self._writes.wall_ms())
         except ValueError:
             return 0
+
+
+def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
+    """Return the first batches for one offer, and their weight.
+
+    They reach offset `end` unless that takes too long. A heavy batch goes alone.
+    """
+    total = 0
+    for number, batch in enumerate(batches):
+        weight = batch_weight(batch)
+        if number and total + weight > INLINE_WEIGHT:
+            return batches[:number], total
+        total += weight
+        end += batch.span - batch.count
+        if batch.next_offset >= end or total > INLINE_WEIGHT:
+            return batches[: number + 1], total
+    return batches, total
+
+
+def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRecord, int]]:
+    return [(record, size_of(record)) for record in batch.records_at(offsets)]
 
 
 def without_report(work: JobsWork) -> JobsWork:

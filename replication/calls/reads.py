@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ...storage.batches.batch import Batch
+from ...storage.batches.record import StoredRecord
 from ..engine.engine import Engine
 from ..errors import (
     NoLeader,
@@ -32,6 +33,7 @@ from ..state.repeats import receipt
 from ..state.stream import Stream, describe
 from ..types import ReadResult, Receipt, StreamConfig, StreamInfo
 from .batch_reads import BatchReads, check_offset, resolve
+from .decoder import Decoder, batch_weight
 
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
@@ -44,6 +46,7 @@ class Reads(BatchReads):
         super().__init__()
         self.searches: Searches
         self.order = Order(self)
+        self.decoder = Decoder()
         self._core: RaftCore
         self._is_closed = False
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
@@ -245,7 +248,9 @@ class Reads(BatchReads):
         """Return the offset of record `number` in the batch at `base_offset`."""
         start = max(base_offset, stream.log_start_offset)
         batches = await self.batches(stream, start, 0)
-        offsets = batches[0].rows()[0] if batches else ()
+        offsets: Sequence[int] = ()
+        for batch in batches[:1]:
+            offsets = await self.decoder.run(batch_weight(batch), partial(_offsets_in, batch))
         found = offsets[number] if number < len(offsets) else base_offset
         return max(found, stream.log_start_offset)
 
@@ -265,13 +270,23 @@ class Reads(BatchReads):
                 continue
             for batch in batches:
                 if batch.max_timestamp >= timestamp_ms:
-                    for record in batch.records_from(offset, few=True):
-                        if record.timestamp >= timestamp_ms:
-                            return record.offset
+                    search = partial(_first_at_time, batch, offset, timestamp_ms)
+                    if (found := await self.decoder.run(batch_weight(batch), search)) is not None:
+                        return found
                 offset = batch.next_offset
             if not batches:
                 raise unknown_stream(name)
         return offset
+
+    async def record_at(
+        self, name: str, offset: int, stream_id: str | None = None
+    ) -> StoredRecord | None:
+        """Return the record at `offset`, None if there is none. Raises what `read` raises."""
+        for batch in (await self.read(name, offset, bytes_max=1, stream_id=stream_id)).batches:
+            pick = partial(batch.records_at, [offset])
+            for record in await self.decoder.run(batch_weight(batch), pick):
+                return record
+        return None
 
     async def _time_hint(self, stream: Stream, timestamp_ms: int) -> tuple[int, list[Batch]]:
         """Return an offset below which all records are older than `timestamp_ms`, and the batches
@@ -316,6 +331,16 @@ class Reads(BatchReads):
             for index, waiter in self._applied_waiters:
                 if index <= applied:
                     resolve(waiter)
+
+
+def _offsets_in(batch: Batch) -> Sequence[int]:
+    return batch.rows()[0]
+
+
+def _first_at_time(batch: Batch, start: int, timestamp_ms: int) -> int | None:
+    """Return the batch's first offset from `start` on that is stamped `timestamp_ms` or later."""
+    records = batch.records_from(start, few=True)
+    return next((each.offset for each in records if each.timestamp >= timestamp_ms), None)
 
 
 def lag_ms(core: RaftCore) -> int:

@@ -7,14 +7,16 @@ without records: Kafka's clients understand both.
 
 from __future__ import annotations
 
+import math
 import struct
+from bisect import bisect_left
 from typing import Final
 
 from ...common.headers import from_stored, pairs_of
 from ..filesystem import Buffer
 from .batch import Batch
 from .codec import CODEC_KAFKA
-from .kafka import NO_TIMESTAMP, build_kafka_batch
+from .kafka import KAFKA_HEADER_SIZE, NO_TIMESTAMP, build_kafka_batch
 from .record import Row
 
 _KEPT_PLACE: Final = struct.Struct(">qi")
@@ -28,38 +30,69 @@ def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, 
 
     Its leader epoch is the Raft term unless given. Raises CorruptBatch as `Batch.rows` does.
     """
-    body: Buffer = batch.body if batch.codec == CODEC_KAFKA else _made_of(batch)
+    body: Buffer = batch.body if batch.codec == CODEC_KAFKA else _made_of(batch)[0]
+    return _placed(batch, body, batch.term & _EPOCH_MASK if leader_epoch is None else leader_epoch)
+
+
+def kafka_slice(
+    batch: Batch, leader_epoch: int, start: int, bytes_max: int, unpacked: Buffer | None = None
+) -> tuple[tuple[Buffer, Buffer], int]:
+    """Return `kafka_parts` for the records from offset `start` on, and their end offset.
+
+    They take at most `bytes_max`, unless that is too little for one record. A batch from a Kafka
+    client is always whole. `unpacked` is the decompressed body, if the caller has it.
+    """
+    if batch.codec == CODEC_KAFKA:
+        return _placed(batch, batch.body, leader_epoch), batch.next_offset
+    body, end = _made_of(batch, start, bytes_max, unpacked)
+    return _placed(batch, body, leader_epoch), end
+
+
+def _placed(batch: Batch, body: Buffer, leader_epoch: int) -> tuple[Buffer, Buffer]:
     inner, length = _KEPT_PLACE.unpack_from(body)
-    epoch = batch.term & _EPOCH_MASK if leader_epoch is None else leader_epoch
-    place = _PLACE.pack(batch.base_offset + inner, length, epoch)
+    place = _PLACE.pack(batch.base_offset + inner, length, leader_epoch)
     return place, memoryview(body)[_PLACE.size :]
 
 
-def _made_of(batch: Batch) -> bytes:
-    offsets, rows = batch.rows()
-    stamps = [batch.timestamp if row[3] is None else row[3] for row in rows]
-    first = stamps[0] if stamps else NO_TIMESTAMP
-    parts: list[bytes] = []
-    for offset, stamp, row in zip(offsets, stamps, rows, strict=True):
-        record = _record(row, stamp - first, offset - batch.base_offset)
-        parts += _varint(len(record)), record
-    return build_kafka_batch(
-        b"".join(parts),
-        count=len(rows),
-        last_offset_delta=batch.span - 1,
-        base_timestamp=first,
+def _made_of(
+    batch: Batch, start: int = 0, bytes_max: float = math.inf, unpacked: Buffer | None = None
+) -> tuple[bytes, int]:
+    """Return a Kafka batch of the records from `start` on that fit, and the offset of its end."""
+    offsets, rows = batch.rows(unpacked)
+    stamps: list[int] = []
+    records, end = bytearray(), batch.next_offset
+    for at in range(bisect_left(offsets, start), len(rows)):
+        row = rows[at]
+        stamp = batch.timestamp if row[3] is None else row[3]
+        record = _record(row, stamp - stamps[0] if stamps else 0, offsets[at] - batch.base_offset)
+        length = _varint(len(record))
+        if stamps and KAFKA_HEADER_SIZE + len(records) + len(length) + len(record) > bytes_max:
+            end = offsets[at - 1] + 1
+            break
+        records += length
+        records += record
+        stamps.append(stamp)
+    made = build_kafka_batch(
+        bytes(records),
+        count=len(stamps),
+        last_offset_delta=end - batch.base_offset - 1,
+        base_timestamp=stamps[0] if stamps else NO_TIMESTAMP,
         max_timestamp=max(stamps, default=NO_TIMESTAMP),
     )
+    return made, end
 
 
-def _record(row: Row, later: int, delta: int) -> bytes:
+def _record(row: Row, later: int, delta: int) -> bytes | bytearray:
     key, value, headers, _ = row
-    parts = [b"\0", _varint(later), _varint(delta), *_text(key), *_text(value)]
     pairs = pairs_of(from_stored(headers)) if headers else ()
-    parts.append(_varint(len(pairs)))
+    count = _varint(len(pairs))
+    head = b"".join((b"\0", _varint(later), _varint(delta), *_text(key), *_text(value), count))
+    if not pairs:
+        return head
+    record = bytearray(head)  # a join would take 400 bytes of memory for each header
     for name, header in pairs:
-        parts += *_text(name), *_text(header)
-    return b"".join(parts)
+        record += b"".join((*_text(name), *_text(header)))
+    return record
 
 
 def _text(data: str | bytes | None) -> tuple[bytes, bytes]:

@@ -18,13 +18,15 @@ import logging
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from functools import partial
 from typing import Final, Literal, TypeAlias
 
 import msgspec
 from aiohttp import web
 
-from ....common.units import KiB
+from ....common.units import KiB, MiB
+from ....replication.calls.decoder import INLINE_WEIGHT, headers_weight
 from ....replication.errors import (
     OffsetTrimmed,
     ReplicationError,
@@ -35,8 +37,9 @@ from ...requests.admission.turns import bytes_us, page_us
 from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery
 from ...requests.reads.freshness import before_refusing, with_stream
+from ...requests.reads.log_pages import LogPage
 from ...requests.reads.pages import Page, TextRecord, as_text, end_offset, first_offset, read_page
-from ..answers import accepted, begin, delivering
+from ..answers import accepted, begin, delivering, write_in_slices
 from ..bodies import BATCHES, JSON, MSGPACK
 from ..feeds import Seat
 from ..request import Request, reach_level, waiting
@@ -68,6 +71,8 @@ HEARTBEAT_S: Final = 5.0
 _PAGE_BYTES: Final = 256 * KiB
 PAGE_RECORDS: Final = 1_000
 """Limit of the records that one open read holds at a time."""
+_FED_BYTES_MAX: Final = 5 * MiB
+"""Largest page that a feed encodes whole; JSON can be six times as large as the records."""
 _PIECE_BYTES: Final = 64 * KiB
 _BUSY_S: Final = 0.02
 """Pause before the next try while the answer budget is full; each try reads and unpacks."""
@@ -251,19 +256,23 @@ class OpenRead(ABC):
     async def _beat(self) -> None:
         await self._write(self.heartbeat(self.position))
 
-    async def _write_all(self, events: Iterable[bytes]) -> None:
-        piece = bytearray()
-        for event in events:
-            piece += event
-            if len(piece) >= _PIECE_BYTES:
-                await self._write(bytes(piece))
-                piece.clear()
-        if piece:
-            await self._write(bytes(piece))
+    async def _write_all(self, events: Iterator[bytes], weight: int = 0) -> None:
+        """Encode and write events in pieces; on a thread if their `weight` is high."""
+        decoder, next_piece = self._context.live_replica().reads.decoder, partial(_piece_of, events)
+        is_heavy = weight > INLINE_WEIGHT
+        while piece := await decoder.run(weight, next_piece) if is_heavy else next_piece():
+            await self._write(piece)
+
+    async def _joined(self, events: Iterator[bytes], page: Page | LogPage) -> bytes | None:
+        """Return a page's events for a feed; None if they may be too large to hold at once."""
+        if page.scanned_bytes > _FED_BYTES_MAX:
+            return None
+        decoder = self._context.live_replica().reads.decoder
+        return await decoder.run(weight_of(page), partial(b"".join, events))
 
     async def _write(self, events: bytes) -> None:
         async with delivering(self.request):
-            await self.response.write(events)
+            await write_in_slices(self.response, events)
         self._beat_at = _now() + HEARTBEAT_S
         caller = self.request.caller
         caller.charge(len(events))
@@ -308,7 +317,7 @@ class EventStream(OpenRead):
             go_on = self._wait_in_line
         else:
             try:
-                await self._write_all(self._records(page))
+                await self._write_all(self._records(page), weight_of(page))
             finally:
                 self._context.answers.give_back(page.held_bytes)
             self.position = page.next_offset
@@ -347,10 +356,27 @@ class EventStream(OpenRead):
         if position == self._info().high_watermark:
             await self._context.live_replica().reads.wait_changed([self._stream.name], timeout_s)
 
-    async def events(self, position: int, end: int) -> tuple[bytes, int]:
+    async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
         page = await self._read(position, end, PAGE_RECORDS)
         self._context.answers.give_back(page.held_bytes)
-        return b"".join(self._records(page)), page.next_offset
+        events = await self._joined(self._records(page), page)
+        return None if events is None else (events, page.next_offset)
+
+
+def weight_of(page: Page | LogPage) -> int:
+    """Return the weight of encoding a page's records as events."""
+    return page.scanned_bytes // 2 + headers_weight(page.records)
+
+
+def _piece_of(events: Iterator[bytes]) -> bytes:
+    """Return the next events, about _PIECE_BYTES of them; nothing at the end."""
+    piece, size = [], 0
+    for event in events:
+        piece.append(event)
+        size += len(event)
+        if size >= _PIECE_BYTES:
+            break
+    return b"".join(piece)
 
 
 def _now() -> float:

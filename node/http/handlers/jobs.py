@@ -22,7 +22,7 @@ from ...requests.queries import Count, StreamQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream
 from ...requests.reads.pages import R, TextRecord
 from ...requests.writes.jobs import DeadLetters, Failed, WorkerCall, send_again
-from ..answers import answer, deliver
+from ..answers import answer, deliver_records
 from ..request import Request, reach_level, waiting
 from .groups import TTL_MS_DEFAULT, TTL_MS_MAX, Member
 from .reads import answered
@@ -167,22 +167,19 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
         taken, attempts = handed.taken, dict(handed.taken.jobs)
         records: Sequence[TextRecord | StoredRecord] = await answered(request, [*handed.records])
         jobs = [LeasedJob(attempts[record.offset], record) for record in records]
-        response = answer(
-            request,
-            Jobs(
-                taken.lease if jobs else None,
-                taken.expires_in_ms,
-                jobs,
-                taken.lost,
-                taken.offset,
-                taken.term,
-                taken.index,
-                UNSET if taken.suspects is None else taken.suspects,
-                context.live_replica().jobs.take_removed(group, stream) or UNSET,
-            ),
+        described = Jobs(
+            taken.lease if jobs else None,
+            taken.expires_in_ms,
+            jobs,
+            taken.lost,
+            taken.offset,
+            taken.term,
+            taken.index,
+            UNSET if taken.suspects is None else taken.suspects,
+            context.live_replica().jobs.take_removed(group, stream) or UNSET,
         )
         # Written out here: its bytes are counted until the client has them.
-        await deliver(request, response)
+        response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)
     finally:
         context.answers.give_back(handed.held_bytes)
     return response

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from functools import partial
 from typing import Generic, Literal, TypeAlias
 
 import msgspec
@@ -24,6 +25,7 @@ from aiohttp import web
 from msgspec import UNSET, UnsetType
 
 from ....common.headers import HEADER_LIST
+from ....replication.calls.decoder import RECORD_WEIGHT, headers_weight
 from ....replication.types import StreamInfo
 from ....storage.batches.record import StoredRecord
 from ...requests.admission.turns import PAGE_US, page_us
@@ -41,7 +43,7 @@ from ...requests.reads.pages import (
     first_offset,
     read_page,
 )
-from ..answers import answer, deliver, prefers_batches, prefers_msgpack
+from ..answers import deliver, deliver_records, prefers_batches, prefers_msgpack
 from ..bodies import BATCHES
 from ..request import Request, partitions_of, reach_level, waiting
 from .events import follow_records, stream_type
@@ -95,12 +97,13 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
         page = await _page_or_wait(request, info, query, start)
     try:
         check_lag(query, page.result.lag_ms)
+        # Written out here: its bytes are counted until the client has them.
         if prefers_batches(request):
             response = _as_batches(query, page)
+            await deliver(request, response)
         else:
-            response = answer(request, await _describe(request, name, query, page))
-        # Written out here: its bytes are counted until the client has them.
-        await deliver(request, response)
+            described = await _describe(request, name, query, page)
+            response = await deliver_records(request, described, page.held_bytes)
     finally:
         context.answers.give_back(page.held_bytes)
     return response
@@ -218,14 +221,22 @@ async def _converted(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
     """Return the records ready for msgpack or JSON, whichever the client prefers."""
-    if prefers_msgpack(request):
-        return [as_packed(each) if HEADER_LIST in each.headers else each for each in records]
-    texts: list[TextRecord] = []
+    convert = _packed_records if prefers_msgpack(request) else _text_records
+    decoder = request.context.live_replica().reads.decoder
+    converted: list[TextRecord | StoredRecord] = []
     for first in range(0, len(records), SLICE_RECORDS):
-        if first:
-            await asyncio.sleep(0)
-        texts += map(as_text, records[first : first + SLICE_RECORDS])
-    return texts
+        some = records[first : first + SLICE_RECORDS]
+        weight = RECORD_WEIGHT * len(some) + headers_weight(some)
+        converted += await decoder.run(weight, partial(convert, some))
+    return converted
+
+
+def _packed_records(records: list[StoredRecord]) -> Sequence[TextRecord | StoredRecord]:
+    return [as_packed(each) if HEADER_LIST in each.headers else each for each in records]
+
+
+def _text_records(records: list[StoredRecord]) -> Sequence[TextRecord | StoredRecord]:
+    return [*map(as_text, records)]
 
 
 def _why(query: ReadQuery, page: Page) -> Why:

@@ -12,6 +12,7 @@ from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
 from ....common.moments import END_MS
+from ....replication.calls.decoder import headers_weight
 from ....replication.calls.indexes import SearchResult
 from ....replication.errors import UnknownIndex, UnknownKey
 from ....replication.search.query_pages import AskedQuery
@@ -23,10 +24,10 @@ from ...requests.admission.context import Context
 from ...requests.names import checked_index
 from ...requests.queries import Count, StreamQuery
 from ...requests.reads.freshness import before_refusing, check_lag, with_stream
-from ...requests.reads.pages import R, TextRecord, as_packed, as_text, checked_ms
+from ...requests.reads.pages import R, TextRecord, checked_ms
 from ...requests.terms import Items, items_of
 from ...requests.writes.conditions import After
-from ..answers import answer, deliver, prefers_msgpack
+from ..answers import deliver_records
 from ..request import Request, partitions_of, reach_level
 from .reads import answered
 
@@ -189,8 +190,7 @@ async def _answer_page(
         check_lag(query, result.lag_ms)
         body = await _describe(request, request.names["stream"], result)
         # Written out here: its bytes are counted until the client has them.
-        response = answer(request, body)
-        await deliver(request, response)
+        response = await deliver_records(request, body, _HELD_BYTES, size=_size_of(result.records))
     finally:
         context.answers.give_back(_HELD_BYTES)
     return response
@@ -256,4 +256,11 @@ async def get_newest(request: Request, query: KeyQuery) -> web.Response:
         await before_refusing(context)
         record = await replica.indexes.newest(name, key, as_of)
     check_lag(query, replica.status.lag_ms)
-    return answer(request, as_packed(record) if prefers_msgpack(request) else as_text(record))
+    (shown,) = await answered(request, [record])
+    return await deliver_records(request, shown, 0, size=_size_of([record]), may_refuse=False)
+
+
+def _size_of(records: Sequence[StoredRecord]) -> int:
+    """Estimate the records' size without going through their headers."""
+    size = sum([len(each.key or b"") + len(each.value or b"") for each in records])
+    return size + headers_weight(records)

@@ -6,16 +6,18 @@ A Fetch waits for more records only while no other request waits behind it.
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
-from ....common.units import MiB
+from ....common.units import KiB, MiB
+from ....replication.calls.decoder import HEAVY, KAFKA_WEIGHT, RECORD_WEIGHT
 from ....replication.errors import BeyondHighWatermark
 from ....replication.state.stream import Stream
 from ....replication.types import ReadResult, StreamInfo
 from ....storage.batches.batch import BATCH_BYTES_MAX, Batch
-from ....storage.batches.codec import CODEC_KAFKA
-from ....storage.batches.kafka_batch import kafka_parts
+from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
+from ....storage.batches.kafka_batch import kafka_slice
 from ....storage.filesystem import Buffer
 from ...requests.admission.turns import PAGE_US
 from ...requests.problems import Problem
@@ -24,13 +26,16 @@ from ..protocol.errors import FENCED_LEADER_EPOCH, Refusal, refusal_of
 from ..protocol.fields import Values
 
 BYTES_MAX: Final = 4 * MiB
-"""Limit of one answer; the first batch is always whole, however large."""
+"""Limit of one response, by converted size. Its first batch may exceed it."""
 WAIT_S_MAX: Final = 60.0
 _BARRIER_S: Final = 1.0
 _LINGER_S: Final = 0.005
 """Pause between two reads for a client whose `bytes_min` is not reached."""
-_INLINE_RECORDS: Final = 200
-"""Most records that are converted to a Kafka batch on the event loop; more go to a thread."""
+_SLICE_BYTES_MIN: Final = 1 * MiB
+"""Size below which a response's first batch is not cut: each slice decodes all of it again."""
+_SCANNED_BYTES_MAX: Final = 32 * MiB
+"""Stored and decompressed bytes after which a response with records reads no more partitions."""
+_PARTITION_WEIGHT: Final = 1 * KiB
 
 
 async def fetch(call: Call) -> Values:
@@ -69,9 +74,10 @@ class _Reading:
         self._reads = self._context.live_replica().reads
         self.topics: list[Values] = []
         self.is_over = False
-        """Whether a partition has an error, which ends the wait."""
+        """Whether a partition has an error or more than fits, which ends the wait."""
         self.ends: dict[str, int] = {}
         """High watermarks by stream name."""
+        self._scanned_bytes = 0
 
     def has_more(self) -> bool:
         """Return whether anything was appended since the read."""
@@ -86,6 +92,7 @@ class _Reading:
 
     async def _answer(self, topic: Values, partition: Values) -> Values:
         answer: Values = {"index": partition["index"]}
+        await self._reads.decoder.pace(_PARTITION_WEIGHT)
         try:
             name = self._call.name_of(topic)
             stream = self._call.broker.topics.stream_of(name, partition["index"])
@@ -111,27 +118,38 @@ class _Reading:
             # The client then learns the current epoch, and checks its position.
             raise Refusal(FENCED_LEADER_EPOCH, f"{stream} was made anew, or restored")
         room = min(BYTES_MAX, self._call.fields["bytes_max"]) - self._call.held_bytes
-        if self._call.held_bytes and room <= 0:
+        bytes_max = max(min(room, partition["bytes_max"]), 0)
+        if self._call.held_bytes and (room <= 0 or self._scanned_bytes >= _SCANNED_BYTES_MAX):
+            self.is_over = True
             answer |= _bounds_of(self._reads.stream(stream))
             return
-        bytes_max = max(min(room, partition["bytes_max"]), 0)
-        result = await self._result(found, partition["offset"], bytes_max)
+        result = await self._result(found, offset, bytes_max)
         self.ends[stream] = result.high_watermark
-        parts = [
-            part
-            for batch in result.batches
-            for part in await _parts_of(batch, found.epochs.of(batch.term))
-        ]
         answer |= _bounds_of(result)
-        # A batch counts as the smallest budget at most, or the largest could never be read.
-        size = min(sum(map(len, parts)), BATCH_BYTES_MAX)
+        if result.batches:
+            with suppress(Problem):  # no room: as if nothing were there yet, so it is read again
+                answer["records"] = await self._records(found, result.batches, offset, bytes_max)
+
+    async def _records(
+        self, stream: Stream, batches: list[Batch], offset: int, bytes_max: int
+    ) -> list[Buffer]:
+        """Return the batches' records that fit `bytes_max` once converted. Problem `throttled`."""
+        call, answers = self._call, self._context.answers
+        epochs = [stream.epochs.of(batch.term) for batch in batches]
+        convert = partial(_convert, batches, epochs, offset, bytes_max, not call.held_bytes)
+        stored = _counted(sum([batch.size for batch in batches]))
+        answers.take(stored, stored)
         try:
-            self._context.answers.take(size, size)
-        except Problem:
-            return  # as if nothing were there yet: it is read again soon
+            converted = await self._reads.decoder.run(sum(map(_weight_of, batches)), convert)
+        finally:
+            answers.give_back(stored)
+        self._scanned_bytes += stored + converted.scanned_bytes
+        size = _counted(sum(map(len, converted.parts)))
+        answers.take(size, size)
         self._context.turns.spend(PAGE_US)
-        self._call.held_bytes += size
-        answer["records"] = parts
+        call.held_bytes += size
+        self.is_over = self.is_over or converted.is_cut
+        return converted.parts
 
     async def _result(self, stream: Stream, offset: int, bytes_max: int) -> ReadResult:
         read = partial(self._reads.read, stream.name, offset, stream_id=stream.identity)
@@ -152,7 +170,45 @@ def _bounds_of(stream: ReadResult | StreamInfo) -> Values:
     }
 
 
-async def _parts_of(batch: Batch, leader_epoch: int) -> tuple[Buffer, Buffer]:
-    if batch.codec == CODEC_KAFKA or batch.count <= _INLINE_RECORDS:
-        return kafka_parts(batch, leader_epoch)
-    return await asyncio.to_thread(kafka_parts, batch, leader_epoch)
+def _counted(size: int) -> int:
+    """Return the bytes that count against the budget; the largest batch must fit the smallest."""
+    return min(size, BATCH_BYTES_MAX)
+
+
+def _weight_of(batch: Batch) -> int:
+    """Return the weight of converting a batch; a compressed one may hold any amount."""
+    if batch.codec == CODEC_KAFKA:
+        return RECORD_WEIGHT
+    return KAFKA_WEIGHT * batch.size if batch.codec == CODEC_NONE else HEAVY
+
+
+class _Converted(NamedTuple):
+    parts: list[Buffer]
+    scanned_bytes: int
+    """Decompressed bytes of the batches that were converted, whole or in part."""
+    is_cut: bool
+    """Whether records were left out because of the limit."""
+
+
+def _convert(
+    batches: list[Batch], epochs: list[int], offset: int, bytes_max: int, is_first: bool
+) -> _Converted:
+    """Convert records from `offset` on, up to `bytes_max`.
+
+    As in Kafka, only the first batch of a response (`is_first`) may exceed the limit, so that the
+    client makes progress.
+    """
+    parts: list[Buffer] = []
+    room, scanned_bytes = bytes_max, 0
+    for batch, epoch in zip(batches, epochs, strict=True):
+        is_owed = is_first and not parts
+        body = None if batch.codec == CODEC_KAFKA else batch.unpacked()
+        scanned_bytes += len(body or b"")
+        limit = max(room, _SLICE_BYTES_MIN) if is_owed else room
+        more, end = kafka_slice(batch, epoch, offset, limit, body)
+        room -= len(more[0]) + len(more[1])
+        if room >= 0 or is_owed:
+            parts += more
+        if room < 0 or end < batch.next_offset:
+            return _Converted(parts, scanned_bytes, is_cut=True)
+    return _Converted(parts, scanned_bytes, is_cut=False)

@@ -120,9 +120,8 @@ async def _newest_time(reads: Reads, info: StreamInfo) -> int:
 
 async def _time_at(reads: Reads, stream: str, offset: int) -> int | None:
     """Return the timestamp of the record at `offset`; None if there is none."""
-    result = await reads.read(stream, offset, bytes_max=1)
-    records = result.batches[0].records_at([offset]) if result.batches else []
-    return records[0].timestamp if records else None
+    record = await reads.record_at(stream, offset)
+    return None if record is None else record.timestamp
 
 
 async def _trim(call: Call, stream: str, partition: Values) -> Values:

@@ -6,6 +6,7 @@ import asyncio
 from functools import partial
 from typing import Final
 
+from ....replication.calls.decoder import INLINE_WEIGHT, KAFKA_WEIGHT
 from ....replication.errors import DiskFull, InvalidRequest, ReplicationError, Throttled
 from ....replication.partitions import partition_name
 from ....replication.state.settings import compacts
@@ -36,7 +37,6 @@ from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
 """Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
-_INLINE_RECORDS: Final = 200
 _PAUSE_S: Final = 0.2
 """Delay of the answer to a throttled client, which slows down its retries."""
 
@@ -143,7 +143,10 @@ async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
     reads = context.live_replica().reads
     config, is_indexed = reads.stream_config(stream), bool(reads.find(stream).indexes)
     if compacts(config):
-        is_quick = not batch.compression and batch.count <= _INLINE_RECORDS
+        weight = KAFKA_WEIGHT * len(batch.data)
+        is_quick = not batch.compression and weight <= INLINE_WEIGHT
+        if is_quick:
+            await reads.decoder.pace(weight)  # a request may have thousands of batches
     else:
         is_quick = not is_indexed or is_small(batch, INLINE_BYTES_MAX)
     if is_quick:

@@ -9,14 +9,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from bisect import bisect_left
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec import UnsetType
 
 from ....common.units import KiB, MiB
+from ....replication.calls.decoder import headers_weight
 from ....replication.calls.reads import Reads
 from ....replication.errors import OffsetTrimmed, UnknownStream
 from ....replication.order.merge import Merge, Part
@@ -34,7 +36,6 @@ from ..admission.turns import PAGE_US, TURN_US, Share
 from ..problems import invalid
 from ..queries import INTEGER_MAX
 from .log_query import LogQuery, time_of
-from .pages import unpacked
 
 STREAMS_MAX: Final = 5_000
 """Streams that one read may match."""
@@ -47,6 +48,7 @@ _DECODED_BYTES_MAX: Final = 32 * MiB
 _UNCOUNTED_BYTES: Final = 16 * KiB
 _PART_US: Final = 5
 _RECORD_US: Final = 3
+_KIB_US: Final = 2
 
 _offset_of = attrgetter("offset")
 
@@ -88,6 +90,13 @@ class LogPage:
     gaps: list[LogGap] = field(default_factory=list)
     held_bytes: int = 0
     """Bytes of the node's answer budget that the page holds."""
+    scanned_bytes: int = 0
+    """Unpacked bytes of the batches that were scanned."""
+
+    @property
+    def records(self) -> Iterator[StoredRecord]:
+        """The decoded records of all pieces."""
+        return (record for piece in self.pieces for record in piece.records)
 
 
 def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream]:
@@ -181,6 +190,7 @@ class _Filling:
 
     def __init__(self, context: Context, query: LogQuery, page: LogPage, as_bodies: bool) -> None:
         self._context = context
+        self._decoder = context.live_replica().reads.decoder
         self._query = query
         self._page = page
         self._is_down = query.order == "desc"
@@ -213,6 +223,7 @@ class _Filling:
             order.remember(merge, done, is_down=is_down)
         page.next = done - 1 if is_down else done
         page.has_more = done != last
+        page.scanned_bytes = self._scanned_bytes
         spare = max(0, page.held_bytes - self._taken_bytes)  # the merge's part
         self._context.answers.give_back(spare)
         page.held_bytes -= spare
@@ -268,7 +279,7 @@ class _Filling:
         batch, page = part.batch, self._page
         self._worked_us += _PART_US
         if part.end - part.start == batch.span:
-            body = batch.body if batch.codec == CODEC_NONE else await unpacked(batch)
+            body = batch.body if batch.codec == CODEC_NONE else await self._decoder.unpacked(batch)
             size = BATCH_HEADER_SIZE + len(body)
             self._scanned_bytes += size
             if self._as_bodies:
@@ -277,14 +288,20 @@ class _Filling:
                     page.count += batch.count
                     self._taken_bytes += size
                 return
-            records = batch.records(body)
+            if size > _UNCOUNTED_BYTES:
+                records = await self._decoder.run(size, partial(batch.records, body))
+            else:
+                records = batch.records(body)
         else:
             records = await self._records_of(part)
-            size = sum(map(size_of, records))
+            size = await self._decoder.run(
+                headers_weight(records), partial(sum, map(size_of, records))
+            )
             self._scanned_bytes += BATCH_HEADER_SIZE + size
-        self._worked_us += _RECORD_US * len(records)
+        self._worked_us += _RECORD_US * len(records) + _KIB_US * size // KiB
         if self._passes is not None:
-            records = [*filter(self._passes, records)]
+            passing = filter(self._passes, records)
+            records = await self._decoder.run(headers_weight(records), partial(list, passing))
         if records:
             page.pieces.append(Piece(part, records))
             page.count += len(records)
@@ -296,8 +313,8 @@ class _Filling:
         if batch is not part.batch:
             if self._decoded_bytes > _DECODED_BYTES_MAX:
                 self._decoded, self._decoded_bytes = {}, 0
-            body = await unpacked(part.batch)
-            records = part.batch.records(body)
+            body = await self._decoder.unpacked(part.batch)
+            records = await self._decoder.run(len(body), partial(part.batch.records, body))
             self._decoded[part.stream.id] = part.batch, records
             self._decoded_bytes += len(body) + _RECORD_BYTES * len(records)
             self._worked_us += len(records)

@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import base64
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,12 +19,12 @@ from msgspec import UNSET, UnsetType
 from ....common.headers import ShownHeaders, from_stored, in_json
 from ....common.moments import SECONDS_END, looks_like_seconds, parse_place
 from ....common.units import KiB
+from ....replication.calls.decoder import INLINE_WEIGHT
 from ....replication.errors import BeyondHighWatermark
 from ....replication.search.parts import size_of
 from ....replication.types import ReadResult, StreamInfo
 from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked, unplaced
 from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from ....storage.batches.kafka import kept_kafka_batch
 from ....storage.batches.places import CODEC_PLACED
 from ....storage.batches.record import StoredRecord
 from ....storage.filesystem import Buffer
@@ -37,9 +36,6 @@ from .freshness import before_refusing
 
 _RECORD_BYTES: Final = 200
 """Memory overhead of a decoded record."""
-_ON_LOOP_ROWS: Final = 1_000
-"""Most records of a Kafka batch that are decoded on the event loop, at 2 µs each. Compressed
-batches always go to a thread: a few bytes may stand for many megabytes."""
 _UNCOUNTED_BYTES: Final = 16 * KiB
 """Bytes that a page may hold before they are counted: with batches of one record, counting each
 takes as long as reading it."""
@@ -178,7 +174,7 @@ async def page_by_index(
     if found is None:
         return None
     start = offsets.stop if is_down else offsets.start
-    page = Page(found.result, found.records, start, found.next_offset, 0)
+    page = Page(found.result, found.records, start, found.next_offset, 0, found.size)
     hold(context, page, found.size + _RECORD_BYTES * len(found.records))
     return page
 
@@ -217,7 +213,7 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         if left <= 0 or page.next_offset >= end:
             return
         if batch.codec == CODEC_KAFKA:
-            batch = repacked(batch, await unpacked(batch))
+            batch = repacked(batch, await context.live_replica().reads.decoder.unpacked(batch))
             hold(context, page, batch.size)
         elif batch.codec & CODEC_PLACED:
             batch = unplaced(batch)
@@ -227,15 +223,6 @@ async def keep_batches(context: Context, page: Page, query: ReadQuery, bytes_max
         page.batches.append(batch)
         left -= min(batch.count, batch.next_offset - page.next_offset)
         page.next_offset = min(batch.next_offset, end)
-
-
-async def unpacked(batch: Batch) -> Buffer:
-    """Return the batch's unpacked body, from another thread if that may take long."""
-    if batch.codec == CODEC_KAFKA and (
-        batch.count > _ON_LOOP_ROWS or kept_kafka_batch(batch.body).compression
-    ):
-        return await asyncio.to_thread(batch.unpacked)
-    return batch.unpacked()
 
 
 async def take_batches(
@@ -250,8 +237,9 @@ async def take_batches(
     Returns False when the page is full: by `take`, or because `bytes_max` bytes were scanned.
     """
     share, worked_s, uncounted, has_room = Share(), 0.0, 0, True
+    decoder = context.live_replica().reads.decoder
     for batch in batches:
-        body = batch.body if batch.codec == CODEC_NONE else await unpacked(batch)
+        body = batch.body if batch.codec == CODEC_NONE else await decoder.unpacked(batch)
         size = BATCH_HEADER_SIZE + len(body)
         if page.scanned_bytes and page.scanned_bytes + size > bytes_max:
             has_room = False
@@ -262,8 +250,11 @@ async def take_batches(
             hold(context, page, uncounted)
             uncounted = 0
         count, began = len(page.records), perf_counter()
-        has_room = take(batch, body)
-        worked_s += perf_counter() - began
+        if size > INLINE_WEIGHT:
+            has_room = await decoder.run(size, partial(take, batch, body))
+        else:
+            has_room = take(batch, body)
+            worked_s += perf_counter() - began
         uncounted += _RECORD_BYTES * (len(page.records) - count)
         if not has_room:
             break

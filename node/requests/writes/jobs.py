@@ -11,6 +11,7 @@ import asyncio
 import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Final, NamedTuple
 
 import msgspec
@@ -18,6 +19,7 @@ import msgspec
 from ....common.headers import from_stored, mapping_of, pairs_of, to_stored
 from ....common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
 from ....common.units import MiB
+from ....replication.calls.decoder import headers_weight
 from ....replication.calls.jobs import without_report
 from ....replication.errors import DiskFull, LeaseLost, Refused, UnknownStream
 from ....replication.replica import Replica
@@ -55,6 +57,8 @@ NOTICE_KEY_MAX: Final = 1_000
 ERROR_CHARS_MAX: Final = 500
 AGAIN_MS: Final = 60_000
 """Delay before the next try for a record that cannot become a dead letter."""
+_MARKING: Final = 4
+"""Passes over a record's headers that it takes to add or remove its marks."""
 
 
 class Failed(NamedTuple):
@@ -155,13 +159,16 @@ class WorkerCall:
         found = {record.offset for record in records}
         gone = [offset for offset in offsets[:count] if offset not in found]
         self._replica.jobs.note_missing(self._work.group, self._work.stream, gone)
-        if timeless := [record.offset for record in records if not _has_time(record)]:
+        inspect = partial(_inspect, records)
+        timeless, held_bytes = await self._replica.reads.decoder.run(
+            headers_weight(records), inspect
+        )
+        if timeless:
             found.difference_update(timeless)
             jobs = [each for each in jobs if each[0] not in timeless]
             records = [record for record in records if record.offset in found]
             stuck += await self._keep_back(lease, timeless)
         surplus = offsets[count:]
-        held_bytes = sum(map(size_of, records))
         try:
             self._context.answers.take(held_bytes)
         except Problem:
@@ -205,7 +212,7 @@ class WorkerCall:
         stream, stuck, is_singly = self._work.stream, list[int](), False
         refused: str | None = None
         """The refusal because of which the next record becomes a notice."""
-        calls = self._replica.jobs
+        calls, decoder = self._replica.jobs, self._replica.reads.decoder
         while left := [
             offset
             for offset in calls.attempts(self._work.group, stream, jobs)
@@ -214,7 +221,10 @@ class WorkerCall:
             records, count = await calls.records(stream, left[:1] if is_singly else left, BYTES_MAX)
             done = DoneJobs(self._work.group, stream, jobs.lease, left[:count])
             if refused is None:
-                letters = [self._letter(record, to.attempts, error) for record in records]
+                marked = (self._letter(record, to.attempts, error) for record in records)
+                letters = await decoder.run(
+                    _MARKING * headers_weight(records), partial(list, marked)
+                )
             else:
                 letters = [self._notice(record, to.attempts, error, refused) for record in records]
             appends = [await _append_of(self._context, to.stream, letters)] if records else []
@@ -281,18 +291,19 @@ async def send_again(
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
         record = await _record_at(replica, origin, _offset_told(letter), source)
-    append = await _append_of(context, origin, [_marked(record, {})])
+    weight = _MARKING * headers_weight([record])
+    unmarked = await replica.reads.decoder.run(weight, partial(_marked, record, {}))
+    append = await _append_of(context, origin, [unmarked])
     append = msgspec.structs.replace(append, idempotency_key=f"dead-letter/{stream_id}/{offset}")
     return await replica.writes.append(append, timeout_s=timeout_s)
 
 
 async def _record_at(replica: Replica, stream: str, offset: int, stream_id: str) -> StoredRecord:
     """Return the record at `offset`. Raises Problem `not_found`, and what reads raise."""
-    read = await replica.reads.read(stream, offset, bytes_max=1, stream_id=stream_id)
-    for batch in read.batches:
-        for record in batch.records_at([offset]):
-            return record
-    raise Problem("not_found", f"{stream} has no record at offset {offset}")
+    record = await replica.reads.record_at(stream, offset, stream_id)
+    if record is None:
+        raise Problem("not_found", f"{stream} has no record at offset {offset}")
+    return record
 
 
 def _offset_told(notice: StoredRecord) -> int:
@@ -314,14 +325,24 @@ def _marked(record: StoredRecord, marks: Mapping[str, str]) -> Record:
 
 
 async def _append_of(context: Context, stream: str, records: Sequence[Record]) -> Append:
-    append = Append(
-        stream,
-        encode_records(records),
-        len(records),
-        max(map(record_size, records)),
-        keyless=sum(record.key is None for record in records),
-    )
+    def pack() -> Append:
+        keyless = sum(record.key is None for record in records)
+        largest = max(map(record_size, records))
+        return Append(stream, encode_records(records), len(records), largest, keyless=keyless)
+
+    append = await context.live_replica().reads.decoder.run(headers_weight(records), pack)
     return await compressed(context.stream_config(stream), append)
+
+
+def _inspect(records: Sequence[StoredRecord]) -> tuple[list[int], int]:
+    """Return the offsets of the records without a valid time, and the bytes of the others."""
+    timeless, size = [], 0
+    for record in records:
+        if _has_time(record):
+            size += size_of(record)
+        else:
+            timeless.append(record.offset)
+    return timeless, size
 
 
 def _has_time(record: StoredRecord) -> bool:

@@ -24,7 +24,7 @@ from ....requests.problems import Problem, invalid
 from ....requests.reads.log_pages import LogPage, Range, gaps_of, read_log_page
 from ....requests.reads.log_query import LogQuery
 from ...request import Request
-from ..events import PAGE_RECORDS, OpenRead, answer_open
+from ..events import PAGE_RECORDS, OpenRead, answer_open, weight_of
 from .forms import LogGap, text_records
 
 _PAGE_BYTES: Final = 256 * KiB
@@ -97,7 +97,7 @@ class LogEvents(OpenRead):
         else:
             try:
                 await self._send_gaps(wanted)
-                await self._write_all(self._records(page))
+                await self._write_all(self._records(page), weight_of(page))
             finally:
                 context.answers.give_back(page.held_bytes)
             self.position, self._within = page.next, page.within
@@ -121,10 +121,9 @@ class LogEvents(OpenRead):
         indexes = [piece.part.index for piece in page.pieces]
         indexes.append(-1 if page.within is None else page.within.entry)
         for piece, following in zip(page.pieces, indexes[1:], strict=True):
-            *others, last = text_records(piece)
-            for record in others:
-                yield self._event("record", record)
-            yield self._event("record", last, last.index if following != last.index else None)
+            for number, record in enumerate(text_records(piece), 1):
+                ends_entry = number == len(piece.records) and following != record.index
+                yield self._event("record", record, record.index if ends_entry else None)
 
     def _event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
         if not self._is_sse:
@@ -146,7 +145,7 @@ class LogEvents(OpenRead):
         context, caller, wanted = self._context, self.request.caller, Range(position, end)
         page = await read_log_page(context, caller, self._query, wanted)
         context.answers.give_back(page.held_bytes)
-        events = b"".join(self._records(page)) if page.within is None else None
+        events = await self._joined(self._records(page), page) if page.within is None else None
         if events is None or await gaps_of(context, caller, self._query, wanted):
             return None
         return events, page.next

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from itertools import islice
 from typing import Any
 
 from aiohttp import web
 from msgspec import UNSET
 
+from .....replication.calls.decoder import INLINE_WEIGHT, headers_weight
 from .....replication.errors import NotReady
 from ....requests.admission.turns import PAGE_US
 from ....requests.reads import log_pages
 from ....requests.reads.freshness import LEVEL_TIMEOUT_S, before_refusing, check_lag, reach_index
 from ....requests.reads.log_pages import Range, gaps_of, range_of, read_log_page, streams_of
 from ....requests.reads.log_query import LogQuery
-from ...answers import accepted, answer, deliver, prefers_msgpack
+from ...answers import accepted, deliver, deliver_records, prefers_msgpack
 from ...bodies import JSON, MSGPACK
 from ...request import Request, reach_level, waiting
 from ..events import stream_type
@@ -46,13 +49,15 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     try:
         described = _describe(request, page, wanted)
         check_lag(query, described.lag_ms)
+        # Written out here: its bytes are counted until the client has them.
         if as_bodies:
-            response = web.Response(body=with_bodies(described, page.pieces), content_type=LOG)
+            encode = partial(with_bodies, described, page.pieces)
+            body = await context.live_replica().reads.decoder.run(page.scanned_bytes // 4, encode)
+            response = web.Response(body=body, content_type=LOG)
+            await deliver(request, response)
         else:
             described.records = await _records(request, query, page)
-            response = answer(request, described)
-        # Written out here: its bytes are counted until the client has them.
-        await deliver(request, response)
+            response = await deliver_records(request, described, page.held_bytes)
     finally:
         context.answers.give_back(page.held_bytes)
     return response
@@ -119,12 +124,14 @@ def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPa
 
 async def _records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
     convert = packed_records if prefers_msgpack(request) else text_records
-    records: list[Any] = []
-    for piece in page.pieces:
-        for record in convert(piece, is_down=query.order == "desc"):
-            records.append(record)
-            if not len(records) % SLICE_RECORDS:
-                await asyncio.sleep(0)
+    is_down, decoder = query.order == "desc", request.context.live_replica().reads.decoder
+    converted = (each for piece in page.pieces for each in convert(piece, is_down=is_down))
+    if (weight := headers_weight(page.records)) > INLINE_WEIGHT:
+        return await decoder.run(weight, partial(list, converted))
+    records: list[Any] = [*islice(converted, SLICE_RECORDS)]
+    while more := [*islice(converted, SLICE_RECORDS)]:
+        records += more
+        await asyncio.sleep(0)
     return records
 
 

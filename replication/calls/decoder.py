@@ -1,0 +1,96 @@
+"""Decoding of records for reads, without holding the event loop.
+
+Work is estimated as a *weight*: decompressed bytes, multiplied for the formats that are parsed in
+Python. Stored sizes say nothing: 600 bytes of zstd can hold 16 MiB, or millions of headers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final, TypeVar
+
+from ...common.headers import HEADER_LIST
+from ...common.units import KiB, MiB
+from ...storage.batches.batch import Batch
+from ...storage.batches.codec import CODEC_KAFKA, CODEC_NONE
+from ...storage.batches.kafka import decompressed_size, kept_kafka_batch
+from ...storage.batches.record import Record, StoredRecord
+from ...storage.errors import UnpacksTooLarge
+from ...storage.filesystem import Buffer
+
+T = TypeVar("T")
+
+INLINE_WEIGHT: Final = 1 * MiB
+"""Weight up to which a job runs on the event loop: about 50 ms for the worst content."""
+HEAVY: Final = INLINE_WEIGHT + 1
+"""Weight of a job that is too large for the event loop, or of unknown size."""
+KAFKA_WEIGHT: Final = 32
+"""Weight of a byte that is converted from or to Kafka's format."""
+RECORD_WEIGHT: Final = 256
+"""Weight of converting one record for a response, without its headers."""
+_HEADER_WEIGHT: Final = 8
+_LIST_WEIGHT: Final = 4
+"""Weight of a byte of HEADER_LIST."""
+_JOB_WEIGHT: Final = KiB // 4
+_THREADS_MAX: Final = 2
+"""Heavy jobs at a time. Decoded records can take fifty times their bytes."""
+
+
+class Decoder:
+    """Runs light jobs on the event loop, yielding between them, and heavy ones on a thread."""
+
+    def __init__(self) -> None:
+        self._threads = asyncio.Semaphore(_THREADS_MAX)
+        self._inline_weight = 0
+        """Weight of the light jobs since one of them last yielded to the loop."""
+
+    async def run(self, weight: int, job: Callable[[], T]) -> T:
+        """Return the result of `job`, which must not touch state that the event loop changes."""
+        if weight > INLINE_WEIGHT:
+            async with self._threads:
+                return await asyncio.to_thread(job)
+        await self.pace(weight)
+        return job()
+
+    async def pace(self, weight: int) -> None:
+        """Count work that is about to run on the event loop; yield first if much came before it."""
+        self._inline_weight += weight + _JOB_WEIGHT
+        if self._inline_weight > INLINE_WEIGHT:
+            self._inline_weight = weight
+            await asyncio.sleep(0)
+
+    async def unpacked(self, batch: Batch) -> Buffer:
+        """Return the batch's decompressed body. Raises CorruptBatch."""
+        if batch.codec != CODEC_KAFKA:
+            with suppress(UnpacksTooLarge):
+                return batch.unpacked(INLINE_WEIGHT)
+        elif not kept_kafka_batch(batch.body).compression:
+            return await self.run(batch_weight(batch), batch.unpacked)
+        return await self.run(HEAVY, batch.unpacked)
+
+
+def batch_weight(batch: Batch) -> int:
+    """Return the weight of decoding a batch; it is exact only up to INLINE_WEIGHT."""
+    if batch.codec == CODEC_NONE:
+        return batch.size
+    if batch.codec == CODEC_KAFKA:
+        size = decompressed_size(batch.body, INLINE_WEIGHT // KAFKA_WEIGHT + 1)
+        # The count comes from the client: records that cannot be decoded become placeholders.
+        return KAFKA_WEIGHT * max(size, batch.count)
+    try:
+        return len(batch.unpacked(INLINE_WEIGHT))
+    except UnpacksTooLarge:
+        return HEAVY
+
+
+def headers_weight(records: Iterable[StoredRecord | Record]) -> int:
+    """Return the weight of going through the records' headers, including their header lists."""
+    return sum(
+        [
+            _HEADER_WEIGHT * len(headers) + _LIST_WEIGHT * len(headers.get(HEADER_LIST, ""))
+            for record in records
+            if (headers := record.headers)
+        ]
+    )
