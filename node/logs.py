@@ -19,6 +19,7 @@ from typing import Any, Final
 import msgspec
 
 from ..replication.derived_work import FAILED, UNDECODABLE
+from ..replication.engine.guards import CHECK_FAILED
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +34,7 @@ _RATE_LIMITED: Final = frozenset(
         "a follower's read failed",
         FAILED,
         UNDECODABLE,
+        CHECK_FAILED,
     }
 )
 """Events that an unauthenticated client can cause hundreds of times a second."""

@@ -47,6 +47,8 @@ class NoRecord:
     """The offset; -1 requires that there is no such record at all."""
     is_query: bool = True
     """False for a key or a single value, which need no feature level."""
+    stream_id: str | None = None
+    """The identity that the stream must have; None for any. Without items, only this is checked."""
 
     @classmethod
     def with_value(

@@ -143,7 +143,7 @@ TABLE: Final[Mapping[str, Row]] = {
         "A condition of the request does not hold",
         "`actual` is the conflicting offset, or -1 if the condition cannot be proved. Read again,"
         " and decide again.",
-        ("actual", "high_watermark"),
+        ("actual", "high_watermark", "id", "stream"),
     ),
     "record_too_large": Row(
         413,

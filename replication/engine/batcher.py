@@ -11,8 +11,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from ..errors import NoLeader, OutcomeUnknown, Refused
-from ..state.commands import Command, encode_commands
-from .guards import Guard, UnlessRepeat, Verdict
+from ..state.commands import AppendBatch, Command, encode_commands
+from .guards import Guard, UnlessRepeat, Verdict, appends_of
+from .matching import Matcher
 
 COMMAND_OVERHEAD_BYTES = 128
 """Bytes counted per command beside its body, so that many small ones are bounded too."""
@@ -67,10 +68,9 @@ class Entry:
         self._parts = parts
         self._on_end = on_end
 
-    def commands(self) -> Iterator[tuple[int, Command]]:
-        """Yield the commands with their numbers."""
-        for number, part in enumerate(self._parts, self.number):
-            yield number, part.command
+    def commands(self, after: int = 0) -> Iterator[tuple[int, Command]]:
+        """Yield the commands whose numbers are above `after`, with their numbers."""
+        return _numbered(self._parts, self.number, after)
 
     def applied(self, result: list[Any]) -> None:
         self._on_end(self)
@@ -85,12 +85,13 @@ class Entry:
 
 
 class Batcher:
-    def __init__(self, entry_bytes_max: int) -> None:
+    def __init__(self, entry_bytes_max: int, matcher: Matcher) -> None:
         self.bytes = 0
         """Size of the commands that wait to be proposed."""
         self.held_bytes = 0
         """Size of the waiting commands plus the entries under way."""
         self._entry_bytes_max = entry_bytes_max
+        self._matcher = matcher
         self._waiting: deque[Pending] = deque()
         self._count = 0
         """Number of commands proposed so far."""
@@ -106,6 +107,8 @@ class Batcher:
 
     def add(self, pending: Pending, *, first: bool = False) -> None:
         """Queue a command at the end, or with `first` at the front."""
+        if pending.guard is not None:
+            pending.guard.join(self._matcher)
         (self._waiting.appendleft if first else self._waiting.append)(pending)
         self.bytes += pending.size
         self.held_bytes += pending.size
@@ -114,13 +117,14 @@ class Batcher:
         """Return the next entry's payload and its waiters; None if no command may be proposed."""
         parts: list[Pending] = []
         held: list[Pending] = []
+        closed: set[str] = set()
         size = 0
         while self._waiting and len(parts) < COMMANDS_PER_ENTRY_MAX:
             pending = self._waiting[0]
             if parts and size + pending.size > self._entry_bytes_max:
                 break
             self._waiting.popleft()
-            if not self._may_go(pending, parts) and not pending.abandoned:
+            if not self._may_go(pending, parts, closed) and not pending.abandoned:
                 held.append(pending)
                 continue
             self.bytes -= pending.size
@@ -131,6 +135,8 @@ class Batcher:
                 size += pending.size
                 parts.append(pending)
         self._waiting.extendleft(reversed(held))
+        if not self._waiting:
+            self._matcher.close_group()
         if not parts:
             return None
         entry = Entry(parts, size, self._count + 1, self._ended)
@@ -138,27 +144,33 @@ class Batcher:
         self._under_way[entry] = None
         return encode_commands([part.command for part in parts]), entry
 
-    def _may_go(self, pending: Pending, parts: list[Pending]) -> bool:
-        """Return whether a command may follow `parts`; settle it if its guard says never."""
-        guard = pending.guard
+    def _may_go(self, pending: Pending, parts: list[Pending], closed: set[str]) -> bool:
+        """Return whether a command may follow `parts`; settle it if its guard says never.
+
+        `closed` collects the streams of guards that are behind, which would never catch up with a
+        bulk load. Later commands keep their order: only appends to other streams pass them.
+        """
+        guard, command = pending.guard, pending.command
+        if closed and not (isinstance(command, AppendBatch) and command.stream not in closed):
+            closed.update(append.stream for append in appends_of(command))
+            return False
         if guard is None or pending.abandoned:
             return True
         verdict = guard.judge(self._ahead(guard.cleared, parts))
         if verdict is Verdict.HOLDS:
             return True
-        if verdict is not Verdict.WAIT:
+        if verdict is Verdict.BEHIND:
+            assert isinstance(guard, Guard)
+            closed.update(guard.watches, (append.stream for append in appends_of(command)))
+        elif verdict is not Verdict.WAIT:
             pending.settle(verdict)
         return False
 
     def _ahead(self, cleared: int, parts: list[Pending]) -> Iterator[tuple[int, Command]]:
         """Yield the commands under way and in `parts` whose numbers are above `cleared`."""
         for entry in self._under_way:
-            for number, command in entry.commands():
-                if number > cleared:
-                    yield number, command
-        for number, part in enumerate(parts, self._count + 1):
-            if number > cleared:
-                yield number, part.command
+            yield from entry.commands(cleared)
+        yield from _numbered(parts, self._count + 1, cleared)
 
     def _ended(self, entry: Entry) -> None:
         del self._under_way[entry]
@@ -171,3 +183,9 @@ class Batcher:
         self.bytes = 0
         for pending in waiting:
             pending.settle(error or NoLeader("this node does not lead"))
+
+
+def _numbered(parts: list[Pending], first: int, after: int) -> Iterator[tuple[int, Command]]:
+    """Yield the commands, numbered from `first`, whose numbers are above `after`."""
+    for at in range(max(0, after + 1 - first), len(parts)):
+        yield first + at, parts[at].command

@@ -6,7 +6,7 @@ the leader had in front of it when it proposed it. So the condition is judged wh
 proposed, over everything in front of it: first, with time to look at indexes and files, over what
 was applied then (`Watch.checked_to`); then, in the turn that proposes it, over what was applied
 since and over the entries under way. Apply may still take or refuse those, so if one of them has
-such a record the command waits until it is applied.
+such a record the command waits until it is applied. `matching.py` bounds and shares that work.
 
 Whatever else refuses a command before it is proposed goes the same way (`UnlessRepeat`), as what it
 repeats may be under way, too.
@@ -14,33 +14,43 @@ repeats may be under way, too.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
-from ...storage.batches.batch import BODY_BYTES_MAX, Batch
-from ...storage.batches.codec import unpack
-from ...storage.batches.record import StoredRecord, decode_rows
 from ..errors import ConditionFailed, Refused
-from ..state.commands import AppendBatch, Command, EndTransaction, HoldBatch, Transact
+from ..partitions import whole_of
+from ..state.commands import (
+    AddPartitions,
+    AppendBatch,
+    Command,
+    DeleteStream,
+    EndTransaction,
+    HoldBatch,
+    Transact,
+)
 from ..state.machine import StateMachine
-from ..state.recent import Recent
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..state.stream import Stream
 from ..state.transactions import blame
 from ..types import NoRecord
+from .matching import Excluded, Group, Matcher
 
-Accepts = Callable[[StoredRecord], bool]
+logger = logging.getLogger(__name__)
 
-_LOOK_BYTES = 1 << 20
+CHECK_FAILED = "cannot check a condition on stream %s: %s"
+_LOOK_BYTES = 256 << 10
 
 
 class Verdict(Enum):
     HOLDS = auto()
     WAIT = auto()
     """A command under way may break the condition, or may itself be refused."""
+    BEHIND = auto()
+    """Records in front of the command are not checked yet; no more may get in front of it."""
     LOOK_AGAIN = auto()
-    """The stream or an index was replaced, or memory lacks records applied since the check."""
+    """The stream, its partitions or an index changed, or memory lacks newly applied records."""
 
 
 class AppendCondition(NamedTuple):
@@ -52,56 +62,23 @@ class AppendCondition(NamedTuple):
 
 
 class Watch:
-    """One condition on one stream."""
+    """One command's conditions on one stream."""
 
-    def __init__(
-        self,
-        stream: Stream,
-        accepts: Accepts,
-        checked_to: int,
-        part_index: int | None = None,
-        may_be_in: Callable[[bytes], bool] = lambda body: True,
-    ) -> None:
-        """`may_be_in` returns False for an uncompressed body that need not be decoded."""
+    __slots__ = ("checked_to", "conditions", "indexes", "next_partition", "stream")
+
+    def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.indexes = dict(stream.indexes)
-        """The definitions by which the condition was understood."""
-        self.part_index = part_index
-        """Number of the append within its transaction; None outside of one."""
-        self._accepts = accepts
-        self._may_be_in = may_be_in
-        self._checked_to = checked_to
-        """Offset below which no record breaks the condition."""
+        """The definitions by which the conditions were understood."""
+        self.conditions: dict[Excluded, None] = {}
+        self.checked_to = stream.next_offset
+        """Offset below which no record breaks a condition."""
+        self.next_partition: str | None = None
+        """Name of the first partition that does not exist, if a condition covers all of them."""
 
-    def follow(self, recent: Recent) -> int | Verdict:
-        """Check the newly applied records; return the offset of an offender, else a verdict."""
-        while self._checked_to < self.stream.next_offset:
-            batches = recent.newest(self.stream.id, self._checked_to, _LOOK_BYTES)
-            if not batches:
-                return Verdict.LOOK_AGAIN
-            for batch in batches:
-                found = self._first_in(batch)
-                if found is not None:
-                    return found
-            self._checked_to = batches[-1].next_offset
-        return Verdict.HOLDS
-
-    def _first_in(self, batch: Batch) -> int | None:
-        body = bytes(batch.unpacked())
-        if not self._may_be_in(body):
-            return None
-        found = filter(self._accepts, batch.records_from(self._checked_to, body))
-        return next((record.offset for record in found), None)
-
-    def is_broken_by(self, append: AppendBatch) -> bool:
-        """Return whether applying `append` would break the condition."""
-        if append.stream != self.stream.name:
-            return False
-        body = bytes(unpack(append.codec, append.body, BODY_BYTES_MAX))
-        return self._may_be_in(body) and any(
-            self._accepts(StoredRecord(0, 0, key, value, headers or {}))
-            for key, value, headers, _ in decode_rows(body)
-        )
+    def add(self, condition: Excluded) -> Excluded:
+        self.conditions[condition] = None
+        return condition
 
 
 class Guard:
@@ -117,11 +94,19 @@ class Guard:
     ) -> None:
         """`knows_all` returns whether this node proposed every entry that is not applied yet."""
         self._command = command
-        self._watches = watches
+        self.watches = {watch.stream.name: watch for watch in watches}
         self._machine = machine
         self._knows_all = knows_all
         self.cleared = 0
         """Number of the last command under way that is known to break nothing."""
+        self._matcher: Matcher
+        self._group: Group
+
+    def join(self, matcher: Matcher) -> None:
+        """Share the matching with the other waiting commands; call it before `judge`."""
+        self._matcher = matcher
+        watches = self.watches.values()
+        self._group = matcher.join({watch.stream.id: [*watch.conditions] for watch in watches})
 
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Judge the command by the state and by `ahead`, the numbered commands after `cleared`."""
@@ -131,29 +116,73 @@ class Guard:
         # apply makes of those, and it would write the records with no condition checked.
         if isinstance(repeat := self._machine.repeat_of(self._command), FirstReceipt):
             return repeat
-        for watch in self._watches:
-            if self._machine.streams.get(watch.stream.name) is not watch.stream:
-                return Verdict.LOOK_AGAIN
-            if watch.indexes != watch.stream.indexes:
-                return Verdict.LOOK_AGAIN
-            found = watch.follow(self._machine.recent)
-            if isinstance(found, int):
-                return condition_failed(found, watch.part_index)
-            if found is not Verdict.HOLDS:
-                return found
-        for number, command in ahead:
-            if self._may_be_broken_by(command):
-                return Verdict.WAIT
-            self.cleared = number
+        try:
+            for watch in self.watches.values():
+                if (verdict := self._follow(watch)) is not Verdict.HOLDS:
+                    return verdict
+            for number, command in ahead:
+                if (verdict := self._precede(number, command)) is not Verdict.HOLDS:
+                    return verdict
+                self.cleared = number
+        except Exception as error:
+            return check_failed(", ".join(self.watches), error, None)
         return Verdict.HOLDS
 
-    def _may_be_broken_by(self, command: Command) -> bool:
-        if isinstance(command, EndTransaction):  # only files know what it links
+    def _follow(self, watch: Watch) -> Verdict | Refused:
+        """Check the records that were applied since the last check."""
+        stream, streams = watch.stream, self._machine.streams
+        if streams.get(stream.name) is not stream or watch.indexes != stream.indexes:
+            return Verdict.LOOK_AGAIN
+        if watch.next_partition in streams:
+            return Verdict.LOOK_AGAIN
+        while watch.conditions and watch.checked_to < stream.next_offset:
+            if not self._matcher.spend(1):
+                return Verdict.BEHIND
+            batches = self._machine.recent.newest(stream.id, watch.checked_to, _LOOK_BYTES)
+            if not batches:
+                return Verdict.LOOK_AGAIN
+            for batch in batches:
+                matches = self._matcher.matches(self._group, stream.id, batch.base_offset, batch)
+                if matches is None:
+                    return Verdict.BEHIND
+                if not matches.keys().isdisjoint(watch.conditions.keys()):
+                    broken = next(each for each in watch.conditions if each in matches)
+                    if isinstance(found := matches[broken], Exception):
+                        return check_failed(stream.name, found, broken.part_index)
+                    return condition_failed(stream.name, found, broken.part_index)
+                watch.checked_to = batch.next_offset
+        return Verdict.HOLDS
+
+    def _precede(self, number: int, command: Command) -> Verdict:
+        """Check a command that is in flight."""
+        if not self._matcher.spend(1):
+            return Verdict.BEHIND
+        if isinstance(command, AppendBatch):
+            return self._precede_append((number, 0), command)
+        if isinstance(command, DeleteStream | AddPartitions):
+            is_watched = any(whole_of(name) == command.name for name in self.watches)
+            return Verdict.WAIT if is_watched else Verdict.HOLDS
+        if isinstance(command, EndTransaction):
             linked = self._machine.held.asides_of(command.producer[0])
-            if any(watch.stream.name in linked for watch in self._watches):
-                return True
-        appends = _appends_of(command, self._machine)
-        return any(watch.is_broken_by(append) for append in appends for watch in self._watches)
+            if any(name in self.watches for name in linked):
+                return Verdict.WAIT  # only files know what it links
+            # Its held batches can still change, so they are matched once it is applied.
+            appends = self._machine.held.appends_of(command.producer[0])
+            is_watched = any(append.stream in self.watches for append in appends)
+            return Verdict.BEHIND if is_watched else Verdict.HOLDS
+        for at, append in enumerate(appends_of(command)):
+            if (verdict := self._precede_append((number, at), append)) is not Verdict.HOLDS:
+                return verdict
+        return Verdict.HOLDS
+
+    def _precede_append(self, key: tuple[int, int], append: AppendBatch) -> Verdict:
+        watch = self.watches.get(append.stream)
+        if watch is None or not watch.conditions:
+            return Verdict.HOLDS
+        matches = self._matcher.matches(self._group, watch.stream.id, key, append)
+        if matches is None:
+            return Verdict.BEHIND
+        return Verdict.HOLDS if matches.keys().isdisjoint(watch.conditions.keys()) else Verdict.WAIT
 
 
 class UnlessRepeat:
@@ -180,6 +209,9 @@ class UnlessRepeat:
         self._newest: int | None = None
         """Number of the newest command that was under way at the first judgement."""
 
+    def join(self, matcher: Matcher) -> None:
+        """Do nothing: this guard matches no records."""
+
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
         """Judge the command by the state and by `ahead`, the numbered commands under way."""
         if not self._knows_all():
@@ -198,29 +230,38 @@ class UnlessRepeat:
         return self._judge_new()
 
 
-def condition_failed(offset: int, part_index: int | None) -> ConditionFailed:
-    failed = ConditionFailed(f"the record at offset {offset} is in the way", actual=offset)
-    if part_index is not None:
-        blame(failed, "appends", part_index)
-    return failed
+def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
+    detail = f"the record at offset {offset} is in the way"
+    if stream == whole_of(stream):
+        return _blamed(ConditionFailed(detail, actual=offset), part_index)
+    return _blamed(
+        ConditionFailed(f"{detail}, in {stream}", actual=offset, stream=stream), part_index
+    )
 
 
-def unproven(detail: str, part_index: int | None, **facts: int | str) -> ConditionFailed:
+def unproven(detail: str, part_index: int | None, **facts: int | str) -> Refused:
     """Return the refusal of a condition that no record breaks, but that cannot be proved.
 
     `actual` is -1: released clients take an offset for proof that an earlier attempt fails too.
     """
-    failed = ConditionFailed(detail, actual=-1, **facts)
-    if part_index is not None:
-        blame(failed, "appends", part_index)
-    return failed
+    return _blamed(ConditionFailed(detail, actual=-1, **facts), part_index)
 
 
-def _appends_of(command: Command, machine: StateMachine) -> Sequence[AppendBatch]:
+def check_failed(stream: str, error: Exception, part_index: int | None) -> Refused:
+    """Log an unexpected error in the check of a condition, and return the append's refusal."""
+    reason = type(error).__name__
+    logger.error(CHECK_FAILED, stream, reason, exc_info=error)
+    return unproven(CHECK_FAILED % (stream, reason), part_index)
+
+
+def _blamed(refusal: Refused, part_index: int | None) -> Refused:
+    return refusal if part_index is None else blame(refusal, "appends", part_index)
+
+
+def appends_of(command: Command) -> Sequence[AppendBatch]:
+    """Return the batches that the command carries."""
     if isinstance(command, HoldBatch):  # its commit may follow before it is applied
         return (command.append,)
-    if isinstance(command, EndTransaction):
-        return machine.held.appends_of(command.producer[0])
     if isinstance(command, AppendBatch):
         return (command,)
     return command.appends if isinstance(command, Transact) else ()

@@ -71,6 +71,10 @@ class Query:
                 term.include_unknown()
         return self
 
+    @property
+    def items(self) -> Sequence[Sequence[Term]]:
+        return self._items
+
     def accepts(self, record: StoredRecord) -> bool:
         """Return whether the record matches."""
         if self._times is not None and record.timestamp not in self._times:

@@ -189,6 +189,10 @@ class Searches:
         items, covered = query.indexed(self._reader, offsets.stop)
         return self._seek(items, range(offsets.start, min(covered, offsets.stop)))
 
+    def covered(self, query: Query) -> int:
+        """Return the offset below which btree indexes answer the query."""
+        return query.indexed(self._reader, 0)[1]
+
     def _bytes_rule_out(self, stream: Stream, query: Query, offsets: range) -> bool:
         """Return True if the offsets lie in a few batches in memory whose bytes rule them out."""
         if not offsets:

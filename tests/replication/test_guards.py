@@ -4,6 +4,8 @@ and what goes into the same entry.
 
 from __future__ import annotations
 
+import json
+import random
 from typing import Any
 
 import pytest
@@ -11,9 +13,12 @@ import xxhash
 from msgspec.structs import replace
 
 from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
-from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict, Watch
+from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict
+from cute_logger.replication.engine.matching import BUDGET, Excluded, Matcher, Table
 from cute_logger.replication.errors import ConditionFailed, DiskFull
+from cute_logger.replication.search.query import Query, Term
 from cute_logger.replication.state.commands import (
+    AddPartitions,
     AppendBatch,
     CreateIndex,
     CreateStream,
@@ -25,8 +30,10 @@ from cute_logger.replication.state.commands import (
     Transact,
 )
 from cute_logger.storage.batches.codec import CODECS, pack
-from cute_logger.storage.batches.record import Record, encode_records
+from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
+from cute_logger.storage.indexes.values import Source, source_of, text
 from support.applied import Applied
+from support.guards import KEYS, ManualJobs, watch_of
 
 
 def append(
@@ -45,15 +52,24 @@ class Leader:
         self.applied = Applied()
         self.applied(CreateStream("s", {}, 0), CreateStream("other", {}, 0))
         self.machine = self.applied.machine
-        self.queue = Batcher(1 << 20)
+        self.jobs = ManualJobs()
+        self.queue = Batcher(1 << 20, Matcher(self.jobs))
         self.knows_all = True
         self.under_way: list[tuple[bytes, Entry]] = []
 
-    def add(self, command: Any, *, guarded: bool = False, checked_to: int = 0) -> list[Any]:
+    def add(
+        self,
+        command: Any,
+        *,
+        guarded: bool = False,
+        checked_to: int = 0,
+        value: bytes = b"k",
+        source: Source = KEYS,
+    ) -> list[Any]:
         outcome: list[Any] = []
         guard = None
         if guarded:
-            watch = Watch(self.machine.streams["s"], lambda record: record.key == b"k", checked_to)
+            watch = watch_of(self.machine.streams["s"], value, checked_to, source)
             guard = Guard(command, [watch], self.machine, knows_all=lambda: self.knows_all)
         self.queue.add(Pending(command, 100, outcome.append, guard))
         return outcome
@@ -190,19 +206,6 @@ def test_a_repeat_gets_its_receipt_whatever_its_condition(leader: Leader) -> Non
     assert outcome[0].duplicate
 
 
-def test_what_lies_ahead_of_a_new_leader_is_not_behind_what_was_seen(leader: Leader) -> None:
-    outcome = leader.add(append(b"k"), guarded=True, checked_to=2)
-    leader.knows_all = False
-    for _ in range(2):  # in its log, and not applied when the condition was judged
-        leader.add(append(b"k"))
-    leader.propose()
-    leader.apply()
-    leader.knows_all = True
-    assert leader.propose() == 1
-    leader.apply()
-    assert outcome[0].first_offset == 2
-
-
 def test_another_stream_of_the_name_is_looked_at_anew(leader: Leader) -> None:
     outcome = leader.add(append(b"k"), guarded=True)
     leader.applied(DeleteStream("s", 0), CreateStream("s", {}, 0), append(b"k"))
@@ -327,3 +330,124 @@ def test_a_condition_is_looked_at_anew_if_an_index_has_changed(leader: Leader, c
     leader.applied(change)
     assert leader.propose() == 0
     assert outcome == [Verdict.LOOK_AGAIN]
+
+
+@pytest.mark.parametrize("change", [DeleteStream("s", 0), AddPartitions("s", 2, 0)])
+def test_guard_waits_for_a_change_of_its_stream_in_flight(leader: Leader, change) -> None:
+    leader.add(change)
+    outcome = leader.add(append(b"k"), guarded=True)
+    assert (leader.propose(), outcome) == (1, [])
+
+
+# ---- the work of matching
+
+
+class CountedSource:
+    """A source that counts the values that it extracts."""
+
+    def __init__(self, on: str) -> None:
+        self.count = 0
+        self._values = source_of(on).values
+        self.source = source_of(on)._replace(values=self._counted, needle=lambda value: b"")
+
+    def _counted(self, record: StoredRecord) -> Any:
+        self.count += len(values := self._values(record))
+        return values
+
+
+def bulk(records: list[Record], codec: int = 0) -> AppendBatch:
+    codec, body = pack(codec, encode_records(records))
+    return AppendBatch("s", body, len(records), 2, 0, None, None, None, None, b"", codec)
+
+
+def tagged(count: int) -> Record:
+    return Record(json.dumps({"tags": ["t"] * count + ["k"]}).encode())
+
+
+def finish(leader: Leader) -> None:
+    while leader.propose() or leader.under_way or leader.jobs.due:
+        leader.jobs.run_all()
+        if leader.under_way:
+            leader.apply()
+
+
+@pytest.mark.parametrize("codec", CODECS.values())
+@pytest.mark.parametrize("records", [[tagged(50_000)], [tagged(4)] * 10_000], ids=["one", "many"])
+def test_large_batch_is_matched_once_and_off_the_loop(leader: Leader, records, codec: int) -> None:
+    tags = CountedSource("value:/tags/*")
+    leader.add(bulk(records, codec))
+    outcomes = [
+        leader.add(append(b"x"), guarded=True, value=value, source=tags.source)
+        for value in [b"k", *(b"%d" % number for number in range(50))]
+    ]
+    while leader.propose() or leader.under_way:
+        leader.apply()
+    assert (tags.count, len(leader.jobs.due)) == (0, 1)
+    finish(leader)
+    assert tags.count == len(records) * len(json.loads(records[0].value)["tags"])
+    assert [type(outcome).__name__ for (outcome,) in outcomes] == [
+        "ConditionFailed",
+        *["Receipt"] * 50,
+    ]
+
+
+def test_many_small_batches_are_matched_in_bounded_steps(leader: Leader) -> None:
+    tags = CountedSource("value:/tags/*")
+    leader.applied(*[bulk([tagged(2_000)], CODECS["zstd"])] * 50)
+    outcome = leader.add(append(b"x"), guarded=True, value=b"absent", source=tags.source)
+    steps = []
+    while not leader.propose():
+        steps.append(tags.count - sum(steps))
+        leader.jobs.run_all()
+    assert 0 < max(steps) < BUDGET // 2 < tags.count
+    leader.apply()
+    assert outcome[0].first_offset == 50
+
+
+def test_guard_that_is_behind_holds_back_only_its_own_stream(leader: Leader) -> None:
+    large = bulk([Record(b"v", b"x")] * 10_000, CODECS["zstd"])
+    leader.applied(large)
+    guarded, later = leader.add(append(b"k"), guarded=True), leader.add(large)
+    elsewhere = leader.add(append(b"k", stream="other"))
+    assert leader.propose() == 1
+    leader.apply()
+    assert (len(guarded), len(later), len(elsewhere)) == (0, 0, 1)
+    finish(leader)
+    assert (guarded[0].first_offset, later[0].first_offset) == (10_000, 10_001)
+
+
+@pytest.mark.parametrize("count", [1, 10_000])
+def test_error_in_a_check_refuses_only_that_append(leader: Leader, count: int, caplog) -> None:
+    broken = KEYS._replace(values=lambda record: 1 / 0, needle=lambda value: b"")
+    leader.add(bulk([Record(b"v", b"x")] * count))
+    refused = leader.add(append(b"y"), guarded=True, source=broken)
+    taken = leader.add(append(b"k"), guarded=True)
+    finish(leader)
+    assert isinstance(refused[0], ConditionFailed)
+    assert (refused[0].facts["actual"], taken[0].first_offset) == (-1, count)
+    assert caplog.messages == ["cannot check a condition on stream s: ZeroDivisionError"]
+
+
+def test_table_agrees_with_the_queries_themselves() -> None:
+    dice, words = random.Random(1), ["a", "b", "c", "d", "e", "f"]
+    sources = [KEYS, source_of("header:tags[]")]
+
+    def term() -> Term:
+        return Term(dice.choice(sources), [text(each.encode()) for each in dice.sample(words, 2)])
+
+    def record(offset: int) -> StoredRecord:
+        headers = {"tags": json.dumps(dice.sample(words, dice.randrange(3)))}
+        return StoredRecord(offset, 0, dice.choice(words).encode(), b"", headers)
+
+    for _ in range(100):
+        records = [record(offset) for offset in range(5)]
+        conditions = [
+            Excluded(Query([[term() for _ in range(dice.randrange(4))] for _ in "12"]), start)
+            for start in range(6)
+        ]
+        assert Table(conditions).match(records)[0] == {
+            each: found.offset
+            for each in conditions
+            for found in reversed(records[each.start :])
+            if each.query.accepts(found)
+        }

@@ -10,7 +10,8 @@ import pytest
 from cute_logger.replication.calls.held import HeldTransactions
 from cute_logger.replication.compaction.schedule import pass_over
 from cute_logger.replication.compaction.settling import run_for
-from cute_logger.replication.engine.guards import Guard, Verdict, Watch
+from cute_logger.replication.engine.guards import Guard, Verdict
+from cute_logger.replication.engine.matching import Matcher
 from cute_logger.replication.errors import (
     DiskFull,
     InvalidRequest,
@@ -33,6 +34,7 @@ from cute_logger.replication.state.sides import side_work
 from cute_logger.storage.compaction.merge import Made
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
+from support.guards import ManualJobs, watch_of
 
 from .test_held import LARGE, TIMEOUT_MS, Till
 
@@ -145,8 +147,9 @@ def test_compaction_ends_at_the_first_link(till: Till) -> None:
 
 def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(till: Till) -> None:
     machine = till.feed.machine
-    watch = Watch(machine.streams["s"], lambda record: False, 0)
+    watch = watch_of(machine.streams["s"], b"absent")
     guard = Guard(till.feed.batch(b"v"), [watch], machine, knows_all=lambda: True)
+    guard.join(Matcher(ManualJobs()))
     assert guard.judge(iter([(1, EndTransaction(till.holder, True, False, 0))])) is Verdict.WAIT
     till.end()
     assert guard.judge(iter(())) is Verdict.LOOK_AGAIN

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
@@ -60,6 +61,8 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True):
     """One or more keys that must have no new record."""
     no_match: NoMatch | Several[NoMatch] | UnsetType = UNSET
     """One or more queries, or values of a secondary index, that no new record may match."""
+    stream_id: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
+    """The `id` that the stream must have, from the read or receipt that gave the offsets."""
 
 
 _condition_decoder: Final = msgspec.json.Decoder(Condition)
@@ -96,8 +99,16 @@ def _condition_of(text: str) -> Condition:
 
 def records_excluded(condition: Condition) -> Iterator[NoRecord]:
     """Yield the records that must not exist. Raises Problem."""
-    if condition.offset is condition.unchanged is condition.no_match is UNSET:
-        raise invalid("if", "wanted offset, unchanged or no_match")
+    if condition.stream_id is UNSET:
+        if condition.offset is condition.unchanged is condition.no_match is UNSET:
+            raise invalid("if", "expected offset, unchanged, no_match or stream_id")
+        yield from _records_excluded(condition)
+        return
+    for each in [*_records_excluded(condition)] or [NoRecord([], -1, is_query=False)]:
+        yield replace(each, stream_id=condition.stream_id)
+
+
+def _records_excluded(condition: Condition) -> Iterator[NoRecord]:
     for unchanged in _listed(condition.unchanged):
         if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
             raise invalid("if.unchanged.key", "this field is needed")

@@ -7,12 +7,13 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.calls.conditions import unreached
+from cute_logger.replication.calls.writes import Writes
 from cute_logger.replication.engine import guards
-from cute_logger.replication.engine.guards import Accepts, Guard, Verdict, Watch
+from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state.commands import Command
 from cute_logger.replication.state.machine import StateMachine
-from cute_logger.replication.state.stream import Stream
 from support.mutations.registry import mutation
 
 CLAIMS = Mode(
@@ -39,9 +40,9 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Guard, "judge", judge)
 
 
-@mutation("what was applied since a condition was judged breaks it not", "Watch.follow", CLAIMS)
+@mutation("what was applied since a condition was judged breaks it not", "Guard._follow", CLAIMS)
 def _(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Watch, "follow", lambda self, recent: Verdict.HOLDS)
+    patch.setattr(Guard, "_follow", lambda self, watch: Verdict.HOLDS)
 
 
 @mutation("a new leader judges before it knows its log", "Guard.__init__", CLAIMS, is_rare=True)
@@ -55,15 +56,20 @@ def _(patch: pytest.MonkeyPatch) -> None:
 
 
 @mutation(
-    "what a new leader has not applied yet is taken for newer", "guard_of", CLAIMS, is_rare=True
+    "a new leader takes an offset that it has not applied for beyond the end",
+    "Writes._judged",
+    CLAIMS,
+    is_rare=True,
 )
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = Watch.__init__
+    original = Writes._judged
 
-    def init(self: Watch, stream: Stream, accepts: Accepts, checked_to: int, *part: Any) -> None:
-        original(self, stream, accepts, min(checked_to, stream.next_offset), *part)
+    async def judged(self: Writes, command: Any, conditions: Any, deadline: float) -> Any:
+        if (refusal := unreached(self._engine.machine, conditions)) is not None:
+            raise refusal
+        return await original(self, command, conditions, deadline)
 
-    patch.setattr(Watch, "__init__", init)
+    patch.setattr(Writes, "_judged", judged)
 
 
 @mutation("a repeat breaks its own condition", "Guard.judge", CLAIMS)

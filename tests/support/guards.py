@@ -1,0 +1,41 @@
+"""Guards and their matcher without an engine."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Any
+
+from cute_logger.replication.engine.guards import Watch
+from cute_logger.replication.engine.matching import Excluded
+from cute_logger.replication.runtime.runtime import Done
+from cute_logger.replication.search.query import Query, Term
+from cute_logger.replication.state.stream import Stream
+from cute_logger.storage.indexes.values import Source, source_of, text
+
+KEYS = source_of("key")
+
+
+class ManualJobs:
+    """The `Jobs` of a matcher: jobs and timers wait until the test runs them."""
+
+    def __init__(self) -> None:
+        self.due: deque[Callable[[], None]] = deque()
+
+    def run(self, thread: object, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
+        self.due.append(lambda: done(Done.of(job)))
+
+    def call_at(self, when: float, step: Callable[[], None]) -> None:
+        self.due.append(step)
+
+    def run_all(self) -> None:
+        while self.due:
+            self.due.popleft()()
+
+
+def watch_of(stream: Stream, value: bytes, start: int = 0, source: Source = KEYS) -> Watch:
+    """Return the watch for no record with `value` from `start` on, none of which is checked."""
+    watch = Watch(stream)
+    watch.checked_to = start
+    watch.add(Excluded(Query([[Term(source, [text(value)])]]), start))
+    return watch
