@@ -36,7 +36,7 @@ from .calls.reads import ReadCalls
 from .calls.streams import StreamCalls
 from .calls.tokens import TokenCalls
 from .consumer.consumer import Consumer
-from .errors import BatchTooLarge, Refused, UnknownStream
+from .errors import BatchTooLarge, InvalidRequest, Refused, UnknownStream
 from .order.calls import LogCalls
 from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConfig
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
@@ -198,6 +198,9 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
             receipt = await self._caller.call(call, attempts, receipt_from)
         except BatchTooLarge as refusal:
             raise await self._blamed(refusal, [(stream, largest_record(body))]) from None
+        except InvalidRequest as refusal:
+            await self._check_stream_ids(refusal, [(stream, conditions.stream_id)], attempts)
+            return await self._append(stream, body, attempts, conditions.without_stream_id(), key)
         self._caller.session.see(receipt.index)
         return receipt
 

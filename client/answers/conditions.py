@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
 
 TermValue: TypeAlias = str | bytes | float | bool | None
@@ -21,6 +21,8 @@ class Unchanged:
 
     key: bytes | str
     since: int
+    stream_id: str | None = field(default=None, compare=False)
+    """The id of the stream that was read; the condition fails on any other."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,16 +37,20 @@ class NoMatch:
     index: str
     eq: str | float | bool
     after: int
+    stream_id: str | None = field(default=None, compare=False)
+    """The id of the stream that was read; the condition fails on any other."""
 
     @staticmethod
-    def any(*items: QueryItem | Sequence[QueryItem], after: int = -1) -> NoMatchAny:
+    def any(
+        *items: QueryItem | Sequence[QueryItem], after: int = -1, stream_id: str | None = None
+    ) -> NoMatchAny:
         """Return the condition that no record after offset `after` matches any of the items.
 
         An item is a list of terms that all have to be met, such as `[("type", ["Joined", "Left"]),
         ("tag", "course:1")]`: the name of a secondary index, and a value or a list of which one is
         enough. A str is exactly that text.
         """
-        return NoMatchAny(items, after)
+        return NoMatchAny(items, after, stream_id)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +59,8 @@ class NoMatchAny:
 
     items: Sequence[QueryItem | Sequence[QueryItem]]
     after: int
+    stream_id: str | None = field(default=None, compare=False)
+    """The id of the stream that was read; the condition fails on any other."""
 
 
 Condition: TypeAlias = Unchanged | NoMatch | NoMatchAny

@@ -37,6 +37,8 @@ class SearchPage:
     """First offset that the search did not look at."""
     index: int
     """Raft index that the answering node had applied."""
+    stream_id: str | None = None
+    """The stream's id, for a condition's `stream_id`; None from a node that does not send it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,9 +49,14 @@ class QueryResult:
     high_watermark: int
     """The stream's high watermark at that moment."""
     condition: NoMatchAny
-    """The condition, for `only_if`, that no record after those looked at matches the query."""
+    """The condition, for `only_if`, that no record after those looked at matches the query.
+
+    It also fails once the stream has been created again or restored.
+    """
 
 
 index_from = Decoder(IndexInfo)
 indexes_from = field_of("indexes", list_of(index_from))
-search_page_from = Decoder(SearchPage, parts={"records": list_of(record_from)})
+search_page_from = Decoder(
+    SearchPage, renamed={"stream_id": "id"}, parts={"records": list_of(record_from)}
+)

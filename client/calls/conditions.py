@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import base64
 import json
-from typing import NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from ..answers.conditions import NoMatch, NoMatchAny, Unchanged
-from ..arguments import checked_count, checked_index
+from ..arguments import checked_count, checked_index, checked_key
+from ..errors import ConditionFailed
 from .query_items import packed_items
 from .terms import is_mistakable, text_of
 
@@ -17,6 +19,16 @@ class Conditions(NamedTuple):
 
     if_offset: int | None
     packed: str | None
+    stream_id: str | None = None
+    """The id that the stream must have; `packed` has it too."""
+
+    def without_stream_id(self) -> Conditions:
+        """Return the conditions in the form that nodes before 0.4.0 accept."""
+        if self.stream_id is None:
+            return self
+        shape = json.loads(self.packed or "{}")
+        del shape["stream_id"]
+        return Conditions(self.if_offset, json.dumps(shape))
 
     @property
     def settled_by(self) -> int | None:
@@ -34,20 +46,32 @@ NO_CONDITIONS = Conditions(None, None)
 
 
 def conditions_of(if_offset: int | None, only_if: object) -> Conditions:
-    """Return checked conditions. Raises TypeError, ValueError."""
+    """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they are about
+    different streams, which cannot all hold.
+    """
     if if_offset is not None:
         checked_count("if_offset", if_offset)
     if only_if is None:
         return Conditions(if_offset, None)
-    listed = only_if if isinstance(only_if, list | tuple) else [only_if]
+    listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
     if not listed:
         raise ValueError("only_if: at least one condition is wanted")
     shapes: dict[str, list[object]] = {}
     for kind, shape in map(_shape_of, listed):
         shapes.setdefault(kind, []).append(shape)
     # A single condition is sent without a list, the only form that older nodes know.
+    packed: dict[str, object]
     packed = {kind: of_kind if of_kind[1:] else of_kind[0] for kind, of_kind in shapes.items()}
-    return Conditions(if_offset, json.dumps(packed))
+    ids = {
+        checked_key(each.stream_id, "stream_id") for each in listed if each.stream_id is not None
+    }
+    if len(ids) > 1:
+        detail = f"the conditions are about different streams: {', '.join(sorted(ids))}"
+        raise ConditionFailed(detail, facts={"actual": -1})
+    stream_id = ids.pop() if ids else None
+    if stream_id is not None:
+        packed["stream_id"] = stream_id
+    return Conditions(if_offset, json.dumps(packed), stream_id)
 
 
 def _shape_of(condition: object) -> tuple[str, dict[str, object]]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import secrets
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any, TypeVar
@@ -33,12 +33,12 @@ from ..arguments import (
     checked_position,
     checked_stream,
 )
-from ..errors import BatchTooLarge, CuteError, LeaseLost, Refused, UnknownGroup
+from ..errors import BatchTooLarge, CuteError, InvalidRequest, LeaseLost, Refused, UnknownGroup
 from ..protocol import wire
 from ..record import records_of
 from ..transport.call import Call
 from ..transport.retry import settled
-from .conditions import conditions_of
+from .conditions import Conditions, conditions_of
 from .terms import TermCalls
 
 LEASE_TTL_MS = 30_000
@@ -206,23 +206,33 @@ class GroupCalls(TermCalls):
             else replace(append, only_if=await self._worded(append.stream, append.only_if, timeout))
             for append in appends
         ]
-        call = Call(
-            "POST",
-            wire.path_of("v1", "tx"),
-            headers={wire.IDEMPOTENCY_KEY_HEADER: key},
-            body=wire.pack_transaction(
-                [_packed(append) for append in appends],
-                [_shape_of(commit) for commit in commits],
-                [_shape_of_job(job) for job in jobs],
-            ),
-            content_type=wire.MSGPACK,
-            writes=True,
-            tells_timeout=True,
-        )
+        conditions = [conditions_of(append.if_offset, append.only_if) for append in appends]
         attempts = self._attempts(timeout)
         attempts.cluster = _cluster_of(*(commit.lease for commit in commits))
+
+        async def send(conditions: Iterable[Conditions]) -> TxReceipt:
+            call = Call(
+                "POST",
+                wire.path_of("v1", "tx"),
+                headers={wire.IDEMPOTENCY_KEY_HEADER: key},
+                body=wire.pack_transaction(
+                    [*map(_packed, appends, conditions)],
+                    [_shape_of(commit) for commit in commits],
+                    [_shape_of_job(job) for job in jobs],
+                ),
+                content_type=wire.MSGPACK,
+                writes=True,
+                tells_timeout=True,
+            )
+            return await self._caller.call(call, attempts, tx_receipt_from)
+
         try:
-            receipt = await self._caller.call(call, attempts, tx_receipt_from)
+            try:
+                receipt = await send(conditions)
+            except InvalidRequest as refusal:
+                ids = [(a.stream, c.stream_id) for a, c in zip(appends, conditions, strict=True)]
+                await self._check_stream_ids(refusal, ids, attempts, is_transaction=True)
+                receipt = await send(each.without_stream_id() for each in conditions)
         except BatchTooLarge as refusal:
             largest = [(append.stream, _largest(append)) for append in appends]
             raise await self._blamed(refusal, largest) from None
@@ -278,10 +288,9 @@ def _cluster_of(*leases: Lease | int | None) -> str | None:
     return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
 
 
-def _packed(append: TxAppend) -> bytes:
+def _packed(append: TxAppend, conditions: Conditions) -> bytes:
     records = [wire.pack_record(record) for record in records_of(append.records)]
     stream = checked_stream(append.stream)
-    conditions = conditions_of(append.if_offset, append.only_if)
     return wire.pack_append(records, stream=stream, conditions=conditions.shape)
 
 

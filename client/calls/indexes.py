@@ -235,8 +235,10 @@ class IndexCalls(TermCalls):
             timeout=timeout,
         )
         records: list[Record] = []
+        stream_id = None
         async with aclosing(pages):
             async for page in pages:
+                stream_id = stream_id or page.stream_id  # a restore between pages fails it too
                 records += page.records
                 if limit is not None and len(records) >= limit:
                     break
@@ -245,4 +247,5 @@ class IndexCalls(TermCalls):
         # The newer matches that `limit` left out are unknown to the caller.
         seen = records[-1].offset if is_cut and order == "asc" else page.high_watermark - 1
         assert seen is not None
-        return QueryResult(records, page.high_watermark, NoMatch.any(*items, after=seen))
+        condition = NoMatch.any(*items, after=seen, stream_id=stream_id)
+        return QueryResult(records, page.high_watermark, condition)

@@ -18,9 +18,12 @@ import msgspec
 
 from ..answers.conditions import Condition, NoMatch
 from ..answers.indexes import index_from
+from ..answers.streams import stream_info_from
 from ..arguments import checked_index, checked_stream
+from ..errors import ConditionFailed, InvalidRequest
 from ..protocol import wire
 from ..transport.call import Call
+from ..transport.retry import Attempts
 from .base import Calls
 
 Term: TypeAlias = bytes | str | float | bool
@@ -38,7 +41,7 @@ class TypedTerm(str):
 
 
 class TermCalls(Calls):
-    """The part of `AsyncClient` that encodes search terms for the cluster's feature level."""
+    """The part of `AsyncClient` that adapts search terms and conditions to older nodes."""
 
     async def _terms(
         self, stream: str, index: str, terms: Mapping[str, Term | None], timeout: float | None
@@ -71,6 +74,33 @@ class TermCalls(Calls):
             is_json = await self._holds_json(stream, each.index, timeout)
             worded[at] = replace(each, eq=TypedTerm(_quoted(each.eq) if is_json else each.eq))
         return worded
+
+    async def _check_stream_ids(
+        self,
+        refusal: InvalidRequest,
+        ids: Sequence[tuple[str, str | None]],
+        attempts: Attempts,
+        *,
+        is_transaction: bool = False,
+    ) -> None:
+        """Check the ids in the conditions of appends, by stream name, for a leader before 0.4.0.
+
+        Raises `refusal` unless it is such a leader's refusal of the field; ConditionFailed.
+        """
+        is_about_ids = "stream_id" in f"{refusal.facts.get('field')} {refusal.detail}"
+        if not is_about_ids or not any(wanted for _, wanted in ids):
+            raise refusal
+        found: dict[str, str | None] = {}
+        for at, (stream, wanted) in enumerate(ids):
+            if wanted is not None and stream not in found:
+                path = wire.path_of("v1", "streams", stream)
+                call = Call("GET", path, query=self._freshness("linearizable"))
+                info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
+                found[stream] = info.id
+            if wanted is not None and wanted != found[stream]:
+                detail = f"the condition is about stream {wanted}, but {stream} is {found[stream]}"
+                part = {"part": "appends", "part_index": at} if is_transaction else {}
+                raise ConditionFailed(detail, facts={"actual": -1, "id": found[stream], **part})
 
     async def _takes_types(self, timeout: float | None) -> bool:
         """Tell whether all nodes know the `type` of a term. Once they do, they always will."""

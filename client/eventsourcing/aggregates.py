@@ -7,17 +7,16 @@
     header id      `text` if the id is a str; absent for a UUID
 
 The secondary index on `event` does what the primary key does in a database: an aggregate is a range
-of it, and an append has the condition that its entries are new. So a recorder remembers nothing,
-and a save is one request.
+of it, and an append has the condition that its entries are new. So a save is one request.
+`provenance.py` refuses a save that continues an aggregate loaded from a replaced stream.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing
 from hashlib import sha256
-from itertools import islice
 from typing import Any, Final
 from urllib.parse import quote
 from uuid import UUID
@@ -32,10 +31,12 @@ from eventsourcing.persistence import (
 
 from ..answers.conditions import Condition, NoMatch, Unchanged
 from ..answers.groups import TxAppend
+from ..answers.streams import Receipt
 from ..calls.read_options import PAGE_RECORDS
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated
+from .provenance import Provenance, stale
 from .streams import FRESH, check_keeps_all, header_of, prepare
 
 INDEX: Final = "by-event"
@@ -56,6 +57,10 @@ class CuteAggregateRecorder(AggregateRecorder):
         """Use `stream`; with `create`, create it and its index where they are missing."""
         self.client = client
         self.stream = stream
+        self._provenance = Provenance()
+        """Its marks are pairs of aggregate and version. `Factory` shares it with the snapshots."""
+        self._first_version = 1
+        """The version that creates an aggregate; 0 once such an event was seen."""
         if create:
             check_keeps_all(prepare(client, stream, {INDEX: "header:event"}))
 
@@ -63,8 +68,8 @@ class CuteAggregateRecorder(AggregateRecorder):
         self, stored_events: Sequence[StoredEvent], **kwargs: Any
     ) -> Sequence[int] | None:
         """Record all events or none. Raises IntegrityError if an aggregate has such a version."""
-        with translated():
-            self._write(self._appends_of(stored_events))
+        if stored_events:
+            self._write(stored_events, self._send)
         return None
 
     def select_events(
@@ -81,7 +86,7 @@ class CuteAggregateRecorder(AggregateRecorder):
         end = _VERSION_END if lte is None else min(lte + 1, _VERSION_END)
         if start >= end or limit == 0:
             return []
-        found = self.client.search(
+        pages = self.client.search_pages(
             self.stream,
             INDEX,
             ge=_term(originator_id, start),
@@ -90,18 +95,52 @@ class CuteAggregateRecorder(AggregateRecorder):
             limit=min(limit or PAGE_RECORDS, PAGE_RECORDS),
             consistency=FRESH,
         )
-        with translated(), closing(found):
-            return [
-                StoredEvent(originator_id, _version(each), topic_of(each), each.value or b"")
-                for each in islice(found, limit)
-            ]
+        events: list[StoredEvent] = []
+        stream_id = None
+        with translated(), closing(pages):
+            for page in pages:
+                stream_id = stream_id or page.stream_id
+                events += [
+                    StoredEvent(originator_id, _version(each), topic_of(each), each.value or b"")
+                    for each in page.records
+                ]
+                if limit is not None and len(events) >= limit:
+                    del events[limit:]
+                    break
+        self._provenance.note(self.stream, stream_id)
+        # Events that continue a stale aggregate do not make it current.
+        if not start or self._provenance.is_current((str(originator_id), gt)):
+            self._note(stream_id, events, events[:1] if desc else events[-1:])
+        return events
+
+    def _note(
+        self, stream_id: str | None, events: Sequence[StoredEvent], newest: Sequence[StoredEvent]
+    ) -> None:
+        """Note `events` of the stream; the application's aggregates are now at `newest`."""
+        if any(event.originator_version == 0 for event in events):
+            self._first_version = 0
+        marks = ((str(event.originator_id), event.originator_version) for event in newest)
+        self._provenance.note(self.stream, stream_id, marks)
+
+    def _stream_id_for(self, versions: Mapping[str, Sequence[int]]) -> str | None:
+        """Return the id that the stream must have to take the versions. Raises IntegrityError."""
+        stream_id, is_needed = self._provenance.id_of(self.stream), False
+        for aggregate, numbers in versions.items():
+            if (first := min(numbers)) > self._first_version:
+                is_needed = True
+                # An event follows the version that was loaded; a snapshot has that version.
+                if not any(self._provenance.is_current((aggregate, n)) for n in (first - 1, first)):
+                    raise stale(self.stream, f"version {first - 1} of {aggregate}")
+        return stream_id if is_needed else None
 
     def _appends_of(self, events: Sequence[StoredEvent]) -> list[TxAppend]:
         """Return the events as appends whose conditions say that no version is taken."""
+        versions = _versions_by_aggregate(events)
+        stream_id = self._stream_id_for(versions)
         # Versions with gaps between them get a condition each: those in the gaps may be taken.
         runs = {
             aggregate: numbers
-            for aggregate, numbers in _versions_by_aggregate(events).items()
+            for aggregate, numbers in versions.items()
             if _FEW_EVENTS < len(numbers) == max(numbers) - min(numbers) + 1
         }
         parts: list[tuple[list[Record | bytes | str], list[Condition]]] = []
@@ -112,12 +151,14 @@ class CuteAggregateRecorder(AggregateRecorder):
             records.append(record := _record_of(event))
             run = runs.get(aggregate := str(event.originator_id))
             if run is None:
-                conditions.append(NoMatch(INDEX, record.headers["event"], after=-1))
+                conditions.append(NoMatch(INDEX, record.headers["event"], -1, stream_id))
             elif event.originator_version == run[0]:
-                conditions.append(self._still_free(aggregate, run))
+                conditions.append(self._still_free(aggregate, run, stream_id))
         return [TxAppend(self.stream, records, only_if=held or None) for records, held in parts]
 
-    def _still_free(self, aggregate: str, versions: Sequence[int]) -> Unchanged:
+    def _still_free(
+        self, aggregate: str, versions: Sequence[int], stream_id: str | None
+    ) -> Unchanged:
         """Check that the range of `versions` is free; return the condition that it stays so."""
         start, end = _term(aggregate, min(versions)), _term(aggregate, max(versions) + 1)
         pages = self.client.search_pages(
@@ -129,16 +170,28 @@ class CuteAggregateRecorder(AggregateRecorder):
                 if page.records:
                     raise IntegrityError(f"{aggregate} has version {_version(page.records[0])}")
                 ends.append(page.high_watermark)
-        return Unchanged(aggregate, since=ends[0] - 1)
+                stream_id = stream_id or page.stream_id
+        return Unchanged(aggregate, ends[0] - 1, stream_id)
 
-    def _write(self, appends: Sequence[TxAppend]) -> int:
-        """Carry out the appends atomically; return the position of the first record, 0 if none."""
+    def _write(
+        self,
+        events: Sequence[StoredEvent],
+        send: Callable[[Sequence[TxAppend]], Receipt],
+    ) -> int:
+        """Append the events atomically; return the position of the first.
+
+        `send` carries out the appends, and returns the first receipt.
+        """
+        with translated(), self._provenance.noting_refusal(self.stream):
+            receipt = send(self._appends_of(events))
+        self._note(receipt.stream_id, events, events)
+        return receipt.first_offset + 1
+
+    def _send(self, appends: Sequence[TxAppend]) -> Receipt:
         if len(appends) > 1:
-            return self.client.transact(appends).appends[0].first_offset + 1
-        if not appends:
-            return 0
+            return self.client.transact(appends).appends[0]
         (only,) = appends
-        return self.client.produce(only.stream, only.records, only_if=only.only_if).first_offset + 1
+        return self.client.produce(only.stream, only.records, only_if=only.only_if)
 
 
 def notification_of(record: Record) -> Notification:

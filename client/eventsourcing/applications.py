@@ -30,8 +30,7 @@ class CuteApplicationRecorder(CuteAggregateRecorder, ApplicationRecorder):
         self, stored_events: Sequence[StoredEvent], **kwargs: Any
     ) -> Sequence[int] | None:
         """Record all events or none, and return their ids. Raises IntegrityError."""
-        with translated():
-            first = self._write(self._appends_of(stored_events))
+        first = self._write(stored_events, self._send) if stored_events else 0
         return [*range(first, first + len(stored_events))]
 
     def select_notifications(
@@ -103,7 +102,8 @@ class CuteProcessRecorder(CuteTrackingRecorder, CuteApplicationRecorder, Process
         tracking = kwargs.get("tracking")
         if tracking is None:
             return super().insert_events(stored_events)
-        with translated():
-            appends = self._appends_of(stored_events)
-        first = self.transact(tracking, *appends).appends[0].first_offset + 1
+        if not stored_events:
+            self.transact(tracking)
+            return []
+        first = self._write(stored_events, lambda each: self.transact(tracking, *each).appends[0])
         return [*range(first, first + len(stored_events))]

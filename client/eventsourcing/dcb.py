@@ -8,7 +8,9 @@ header tags   its tags, a JSON array
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+import threading
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from itertools import chain
 from typing import Final, Self, TypeVar
 
@@ -28,6 +30,7 @@ from ..calls.read_options import PAGE_RECORDS
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated
+from .provenance import Provenance, stale
 from .streams import FRESH, Feed, check_keeps_all, header_of, prepare
 
 _INDEXES: Final = {"type": "header:type", "tag": "header:tags[]"}
@@ -41,6 +44,10 @@ class CuteDCBRecorder(DCBRecorder):
         """Use `stream`; with `create`, create it and its indexes where they are missing."""
         self.client = client
         self.stream = stream
+        self._provenance = Provenance()
+        self._lock = threading.Lock()
+        self._ends: dict[str | None, int] = {}
+        """The largest position that this recorder has handed out, by stream id."""
         if create:
             check_keeps_all(prepare(client, stream, _INDEXES))
 
@@ -50,38 +57,70 @@ class CuteDCBRecorder(DCBRecorder):
         """Return the events after position `after` that match, as they were at one moment.
 
         The response's `head` is the last position of that moment; with `limit`, of the last event.
+        Raises IntegrityError if `after` may be a position in a stream that has been replaced.
         """
         if limit == 0:
             return _Response([], None)
         items, offset = _items_of(query), _offset_of(after)
         with translated():
             if limit is not None:
-                found = self.client.query(
+                result = self.client.query(
                     self.stream, *items, after=offset, limit=limit, consistency=FRESH
-                ).records
-                return _Response(found, _event_of(found[-1]).position if found else None)
+                )
+                found = result.records
+                head = _event_of(found[-1]).position if found else None
+                return self._response(found, head, result.condition.stream_id, after)
             pages = self.client.query_pages(
                 self.stream, *items, after=offset, limit=PAGE_RECORDS, consistency=FRESH
             )
             first = next(pages)
         records = chain.from_iterable(page.records for page in chain([first], pages))
-        return _Response(records, first.high_watermark or None)
+        return self._response(records, first.high_watermark or None, first.stream_id, after)
+
+    def _response(
+        self, records: Iterable[Record], head: int | None, stream_id: str | None, after: int | None
+    ) -> DCBReadResponse:
+        self._provenance.note(self.stream, stream_id)
+        self._check_current(after, stream_id)  # or the new head would vouch for an old state
+        self._note(stream_id, head)
+        return _Response(records, head, partial(self._note, stream_id))
+
+    def _note(self, stream_id: str | None, position: int | None) -> None:
+        """Note a position that the application gets, and may pass as `after`."""
+        if position is not None:
+            with self._lock:
+                self._ends[stream_id] = max(position, self._ends.get(stream_id, 0))
+            self._provenance.note(self.stream, stream_id, [position])
+
+    def _check_current(self, position: int | None, stream_id: str | None) -> None:
+        """Raise IntegrityError if this recorder may have read the position from another stream."""
+        if position is None or position <= 0 or self._provenance.is_current(position):
+            return
+        with self._lock:
+            is_old = any(position <= end for each, end in self._ends.items() if each != stream_id)
+        if is_old:
+            raise stale(self.stream, f"position {position}")
 
     def append(
         self, events: Sequence[DCBEvent], condition: DCBAppendCondition | None = None
     ) -> int:
         """Record all events or none, and return the position of the last.
 
-        Raises IntegrityError if an event after the condition's position matches its query.
+        Raises IntegrityError if an event after the condition's position matches its query, or if
+        that position is beyond the end, or from a stream that has been replaced.
         """
         if not events:
             raise ProgrammingError("an append has at least one event")
         only_if = None
         if condition is not None:
             items = _items_of(condition.fail_if_events_match)
-            only_if = NoMatch.any(*items, after=_offset_of(condition.after))
-        with translated():
+            offset = _offset_of(condition.after)
+            stream_id = self._provenance.id_of(self.stream) if offset >= 0 else None
+            self._check_current(condition.after, stream_id)
+            only_if = NoMatch.any(*items, after=offset, stream_id=stream_id)
+        with translated(), self._provenance.noting_refusal(self.stream):
             receipt = self.client.produce(self.stream, [*map(_record_of, events)], only_if=only_if)
+        self._note(receipt.stream_id, receipt.last_offset + 1)
         return receipt.last_offset + 1
 
     def subscribe(
@@ -94,8 +133,16 @@ class CuteDCBRecorder(DCBRecorder):
 class _Response(DCBReadResponse):
     """The events of a read; later pages are fetched when the iteration reaches them."""
 
-    def __init__(self, records: Iterable[Record], head: int | None) -> None:
+    def __init__(
+        self,
+        records: Iterable[Record],
+        head: int | None,
+        on_end: Callable[[int | None], None] | None = None,
+    ) -> None:
+        """`on_end` gets the position of the last event."""
         self._records = iter(records)
+        self._on_end = on_end
+        self._last: int | None = None
         self._head = head
 
     @property
@@ -104,7 +151,14 @@ class _Response(DCBReadResponse):
 
     def __next__(self) -> DCBSequencedEvent:
         with translated():
-            return _event_of(next(self._records))
+            record = next(self._records, None)
+        if record is None:
+            if self._on_end is not None:
+                self._on_end(self._last)
+            raise StopIteration
+        event = _event_of(record)
+        self._last = event.position
+        return event
 
 
 class _Subscription(DCBSubscription[_Recorder]):

@@ -13,8 +13,10 @@ from ..sync_client import Client
 from .aggregates import CuteAggregateRecorder
 from .applications import CuteApplicationRecorder, CuteProcessRecorder
 from .dcb import CuteDCBRecorder
+from .provenance import Provenance
 from .tracking import CuteTrackingRecorder
 
+A = TypeVar("A", bound=CuteAggregateRecorder)
 R = TypeVar("R")
 
 
@@ -34,13 +36,15 @@ class Factory(
             )
         token, ca = self._variable("CUTE_TOKEN"), self._variable("CUTE_CA")
         self.client = Client(server, token=token, ca=ca)
+        self._provenance = Provenance()
 
     def aggregate_recorder(self, purpose: str = "events") -> CuteAggregateRecorder:
-        return CuteAggregateRecorder(self.client, self._stream(purpose), create=self._creates)
+        stream = self._stream(purpose)
+        return self._shared(CuteAggregateRecorder(self.client, stream, create=self._creates))
 
     def application_recorder(self) -> CuteApplicationRecorder:
         kind = self._class(self.APPLICATION_RECORDER_TOPIC, CuteApplicationRecorder)
-        return kind(self.client, self._stream("events"), create=self._creates)
+        return self._shared(kind(self.client, self._stream("events"), create=self._creates))
 
     def tracking_recorder(
         self, tracking_recorder_class: type[CuteTrackingRecorder] | None = None
@@ -53,13 +57,18 @@ class Factory(
     def process_recorder(self) -> CuteProcessRecorder:
         kind = self._class(self.PROCESS_RECORDER_TOPIC, CuteProcessRecorder)
         streams = self._stream("events"), self._stream("tracking")
-        return kind(self.client, *streams, create=self._creates)
+        return self._shared(kind(self.client, *streams, create=self._creates))
 
     def dcb_recorder(self) -> CuteDCBRecorder:
         return CuteDCBRecorder(self.client, self._stream("dcb"), create=self._creates)
 
     def close(self) -> None:
         self.client.close()
+
+    def _shared(self, recorder: A) -> A:
+        """Let the recorders of events and snapshots know which versions the other has read."""
+        recorder._provenance = self._provenance
+        return recorder
 
     @property
     def _creates(self) -> bool:

@@ -25,6 +25,7 @@ class _Tracked(NamedTuple):
 
     notification_id: int | None
     offset: int
+    stream_id: str | None = None
 
     def is_before(self, notification_id: int) -> bool:
         return self.notification_id is None or self.notification_id < notification_id
@@ -61,21 +62,26 @@ class CuteTrackingRecorder(TrackingRecorder):
         with translated():
             newest = self._written.get(name)
             if newest is None or not newest.is_before(number):
-                newest = self._newest(name)
+                newest = self._identified(name)
             while newest.is_before(number):
-                last = TxAppend(
-                    self.tracking_stream, record, only_if=Unchanged(name, newest.offset)
-                )
+                unchanged = Unchanged(name, newest.offset, newest.stream_id)
+                last = TxAppend(self.tracking_stream, record, only_if=unchanged)
                 try:
                     receipt = self.client.transact([*appends, last])
                 except ConditionFailed as failed:
                     if failed.facts.get("part_index") != len(appends):
                         raise
-                    newest = self._newest(name)
+                    newest = self._identified(name)
                 else:
-                    self._written[name] = _Tracked(number, receipt.appends[-1].first_offset)
+                    written = receipt.appends[-1]
+                    self._written[name] = _Tracked(number, written.first_offset, written.stream_id)
                     return receipt
         raise IntegrityError(f"{name} is tracked up to {newest.notification_id}; came {number}")
+
+    def _identified(self, application_name: str) -> _Tracked:
+        """Return the newest record with the stream's id, which is read first: that fails closed."""
+        page = self.client.read_page(self.tracking_stream, -1, limit=1, consistency=FRESH)
+        return self._newest(application_name)._replace(stream_id=page.stream_id)
 
     def _newest(self, application_name: str) -> _Tracked:
         try:

@@ -1,0 +1,79 @@
+"""Which versions and positions an application got from the streams that it uses now.
+
+The library passes versions and positions as plain numbers, so they cannot carry a stream's id.
+A recorder's conditions carry the id that it saw last. Once that id has changed (a restore, a
+take-over, a stream created again), the application may still hold numbers from the old stream, in
+a cache for example. From then on only numbers that came from the new stream are accepted.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict
+from collections.abc import Hashable, Iterable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from eventsourcing.persistence import IntegrityError
+
+from ..errors import ConditionFailed
+
+MARKS_MAX: Final = 100_000
+"""Marks that are remembered; a save that rests on a forgotten one is refused."""
+
+
+class Provenance:
+    """The streams' ids, and the *marks* (versions or positions) read from them. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._ids: dict[str, str] = {}
+        self._marks: OrderedDict[Hashable, None] | None = None
+        """The marks seen since the last change of an id, oldest first; None before the first."""
+
+    def note(self, stream: str, stream_id: str | None, marks: Iterable[Hashable] = ()) -> None:
+        """Note the id in a response about `stream`, and the marks that the response hands out."""
+        if stream_id is None:
+            return
+        with self._lock:
+            if self._ids.setdefault(stream, stream_id) != stream_id:
+                # An id is the cluster's id and a number, which a restore keeps.
+                cluster = stream_id.rpartition("-")[0]
+                for name, old in self._ids.items():
+                    self._ids[name] = f"{cluster}-{old.rpartition('-')[2]}"
+                self._ids[stream], self._marks = stream_id, OrderedDict()
+            if self._marks is not None:
+                for mark in marks:
+                    self._marks[mark] = None
+                    self._marks.move_to_end(mark)
+                while len(self._marks) > MARKS_MAX:
+                    self._marks.popitem(last=False)
+
+    def is_current(self, mark: Hashable) -> bool:
+        """Return False if the mark may come from a stream that has been replaced."""
+        with self._lock:
+            if self._marks is not None and mark in self._marks:
+                self._marks.move_to_end(mark)
+            return self._marks is None or mark in self._marks
+
+    def id_of(self, stream: str) -> str | None:
+        """Return the id that was seen last. Call it before `is_current`: it may change between."""
+        return self._ids.get(stream)
+
+    @contextmanager
+    def noting_refusal(self, stream: str) -> Iterator[None]:
+        """Note the new id if the block's append is refused because `stream` has been replaced."""
+        try:
+            yield
+        except (ConditionFailed, IntegrityError) as error:
+            failed = error if isinstance(error, ConditionFailed) else error.__cause__
+            if isinstance(failed, ConditionFailed) and isinstance(failed.facts.get("id"), str):
+                self.note(stream, str(failed.facts["id"]))
+            raise
+
+
+def stale(stream: str, what: str) -> IntegrityError:
+    return IntegrityError(
+        f"stream {stream} was restored or created again, and {what} has not been read from it"
+        " since: load it again, and restart an application that caches it"
+    )
