@@ -142,7 +142,9 @@ def _watched(
             raise refusal
         if not condition.items:
             continue
-        query = searches.query(first.stream, condition.items, start=condition.after + 1)
+        query = searches.query(
+            first.stream, condition.items, start=condition.after + 1
+        ).as_condition()
         excluded = first.add(Excluded(query, condition.after + 1, part_index))
         yield first, query, excluded
         # An offset, an id and a name such as `orders@1` each belong to one partition.
@@ -157,7 +159,11 @@ def _watched(
             )
         for other in map(watch_of, others):
             items = _renamed(condition.items, first, other.stream)
-            same = _unindexed(query) if items is None else searches.query(other.stream, items)
+            same = (
+                _unindexed(query)
+                if items is None
+                else searches.query(other.stream, items).as_condition()
+            )
             yield other, same, other.add(Excluded(same, 0, part_index))
 
 

@@ -280,3 +280,11 @@ async def test_an_index_reports_the_records_that_it_cannot_decode(orders, caplog
     await orders.until(lambda: orders.replica.measures.derived_work_errors["index"])
     assert "of stream orders" in caplog.text
     assert "the batch at offset 0 cannot be decoded (too large)" in caplog.text
+
+
+async def test_a_condition_on_all_partitions_meets_placeholders_in_any(node) -> None:
+    await node.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 2})
+    await append(node, NONSENSE, "orders@1")
+    body = {"records": [{"value": "v"}], "if": {"unchanged": {"key": "a", "since": -1}}}
+    problem = await node.refused("POST", RECORDS, "condition_failed", json=body)
+    assert (problem["stream"], problem["actual"]) == ("orders@1", 0)
