@@ -35,7 +35,7 @@ def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, 
 
 
 def kafka_slice(
-    batch: Batch, leader_epoch: int, start: int, bytes_max: int, unpacked: Buffer | None = None
+    batch: Batch, leader_epoch: int, start: int, bytes_max: float, unpacked: Buffer | None = None
 ) -> tuple[tuple[Buffer, Buffer], int]:
     """Return `kafka_parts` for the records from offset `start` on, and their end offset.
 

@@ -117,7 +117,7 @@ def bounded_callbacks() -> Iterator[None]:
 # ---- Fetch
 
 
-@pytest.mark.parametrize("codec", ["zstd", "lz4", "none"])
+@pytest.mark.parametrize("codec", ["zstd", "lz4"])
 async def test_fetch_is_limited_by_converted_size(node, codec):
     await node.create("s", **{"compression.type": codec})
     await append(node, "s", [{"value": b"x" * 10_000}] * 250, times=3)

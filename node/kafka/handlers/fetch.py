@@ -6,6 +6,7 @@ A Fetch waits for more records only while no other request waits behind it.
 from __future__ import annotations
 
 import asyncio
+import math
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -32,7 +33,7 @@ _BARRIER_S: Final = 1.0
 _LINGER_S: Final = 0.005
 """Pause between two reads for a client whose `bytes_min` is not reached."""
 _SLICE_BYTES_MIN: Final = 1 * MiB
-"""Size below which a response's first batch is not cut: each slice decodes all of it again."""
+"""Size below which a compressed first batch is not cut: each slice decodes all of it again."""
 _SCANNED_BYTES_MAX: Final = 32 * MiB
 """Stored and decompressed bytes after which a response with records reads no more partitions."""
 _PARTITION_WEIGHT: Final = 1 * KiB
@@ -196,7 +197,7 @@ def _convert(
     """Convert records from `offset` on, up to `bytes_max`.
 
     As in Kafka, only the first batch of a response (`is_first`) may exceed the limit, so that the
-    client makes progress.
+    client makes progress. It is whole unless this node has decompressed it.
     """
     parts: list[Buffer] = []
     room, scanned_bytes = bytes_max, 0
@@ -204,7 +205,9 @@ def _convert(
         is_owed = is_first and not parts
         body = None if batch.codec == CODEC_KAFKA else batch.unpacked()
         scanned_bytes += len(body or b"")
-        limit = max(room, _SLICE_BYTES_MIN) if is_owed else room
+        limit: float = room
+        if is_owed:
+            limit = math.inf if batch.codec == CODEC_NONE else max(room, _SLICE_BYTES_MIN)
         more, end = kafka_slice(batch, epoch, offset, limit, body)
         room -= len(more[0]) + len(more[1])
         if room >= 0 or is_owed:
