@@ -6,7 +6,8 @@
 
 A stream's feed is one task, however many subscribe: it waits once, reads once, and the same bytes
 go to all. The more there are, the longer it pauses between rounds. A subscriber without credit, or
-with a full write buffer, leaves the feed and reads for itself until it has caught up.
+with a full write buffer, leaves the feed and reads for itself until it has caught up. So do all
+at a very large batch: each copy of it counts against the response budget until it is sent.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import Final, Protocol
 
 from msgspec import UNSET
 
-from ...common.units import KiB
+from ...common.units import KiB, MiB
 from ...replication.errors import ReplicationError
 from ...replication.types import StreamInfo
 from ..requests.admission.access import Caller
@@ -36,6 +37,11 @@ ROUTE: Final = ("door", "FOLLOW")
 """The route's labels in the metrics."""
 PAGE_BYTES: Final = 256 * KiB
 """Bytes read and sent at a time."""
+SHARED_BYTES_MAX: Final = 5 * MiB
+"""Largest page that is copied to write buffers without counting against the response budget."""
+_BUSY_S: Final = 0.02
+"""Pause before the next try while the response budget is full."""
+_COPIED_PER_WEIGHT: Final = 16
 PAUSE_S_EACH: Final = 0.0003
 """Pause between two rounds of a feed, for each of its subscribers."""
 PAUSE_S_MAX: Final = 0.007
@@ -130,6 +136,7 @@ class Subscriber:
         self._request_id = request_id
         self._credit = head.credit
         self._room = asyncio.Event()
+        self._drained = asyncio.Event()
         self._is_over = False
         self._task = asyncio.get_running_loop().create_task(self._begin())
 
@@ -142,6 +149,8 @@ class Subscriber:
         self.look_for_room()
 
     def look_for_room(self) -> None:
+        if not self._outlet.is_congested:
+            self._drained.set()
         if self.has_room:
             self._room.set()
 
@@ -200,7 +209,7 @@ class Subscriber:
         """Send the first page, which may be empty: it tells where the read begins."""
         page = await self._read()
         self._feeds.context.traffic.count_answer(ROUTE, 200)
-        self._send_page(page)
+        await self._send_page(page)
 
     async def _catch_up(self) -> None:
         while True:
@@ -212,29 +221,43 @@ class Subscriber:
                 await self._room.wait()
             page = await self._read()
             if page.batches:
-                self._send_page(page)
-            elif page.next_offset >= page.result.high_watermark and self._feeds.join(self):
-                return
+                await self._send_page(page)
+            else:
+                self._feeds.context.answers.give_back(page.held_bytes)
+                if page.next_offset >= page.result.high_watermark and self._feeds.join(self):
+                    return
             del page  # not to hold it while there is no room
             await asyncio.sleep(0)
 
     async def _read(self) -> Page:
+        """Return the next page, once the response budget has room for it."""
         context = self._feeds.context
-        page = await read_page(
-            context,
-            self.stream,
-            _EVERYTHING,
-            self.offset,
-            bytes_max=PAGE_BYTES,
-            as_batches=True,
-        )
-        # From here on the connection's write buffer holds it, which has a bound of its own.
-        context.answers.give_back(page.held_bytes)
-        return page
+        while True:
+            try:
+                return await read_page(
+                    context,
+                    self.stream,
+                    _EVERYTHING,
+                    self.offset,
+                    bytes_max=PAGE_BYTES,
+                    as_batches=True,
+                )
+            except Problem as problem:
+                if problem.code != "throttled":
+                    raise
+            async with context.retrying:
+                await asyncio.sleep(_BUSY_S)
 
-    def _send_page(self, page: Page) -> None:
-        payload = page_payload(self._feeds.context, self.stream.name, page, page.start)
-        self.send(payload, page.next_offset)
+    async def _send_page(self, page: Page) -> None:
+        """Send a page and give back its budget; a large one keeps it until the client has it."""
+        context = self._feeds.context
+        try:
+            self.send(page_payload(context, self.stream.name, page, page.start), page.next_offset)
+            while self._outlet.is_congested and _is_large(page):
+                self._drained.clear()
+                await self._drained.wait()
+        finally:
+            context.answers.give_back(page.held_bytes)
 
 
 class _Feed:
@@ -285,17 +308,22 @@ class _Feed:
             as_batches=True,
         )
         context.answers.give_back(page.held_bytes)
-        self._send(page)
-        self._offset = page.next_offset
+        self._offset = page.next_offset  # first: nobody who lacks the page may join meanwhile
+        await self._send(page)
         # Many subscribers get several records a page, so work is not subscribers times records.
         pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))
         await asyncio.sleep(pause_s if pause_s >= _PAUSE_S_MIN else 0)
 
-    def _send(self, page: Page) -> None:
-        name = self.stream.name
-        shared = page_payload(self._context, name, page, page.start)
+    async def _send(self, page: Page) -> None:
+        name, is_large = self.stream.name, _is_large(page)
+        shared = b"" if is_large else page_payload(self._context, name, page, page.start)
         for subscriber in list(self._subscribers):
-            if not subscriber.has_room:
+            if len(shared) > PAGE_BYTES:
+                decoder = self._context.live_replica().reads.decoder
+                await decoder.pace(len(shared) // _COPIED_PER_WEIGHT)
+                if subscriber not in self._subscribers:
+                    continue
+            if is_large or not subscriber.has_room:
                 self._subscribers.discard(subscriber)
                 subscriber.fall_behind()
             elif subscriber.offset == page.start:
@@ -303,3 +331,7 @@ class _Feed:
             elif subscriber.offset < page.next_offset:
                 payload = page_payload(self._context, name, page, subscriber.offset)
                 subscriber.send(payload, page.next_offset)
+
+
+def _is_large(page: Page) -> bool:
+    return sum([batch.size for batch in page.batches]) > SHARED_BYTES_MAX

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import struct
-from contextlib import aclosing
+from contextlib import AsyncExitStack, aclosing
 from typing import Any
 
 import msgpack
@@ -270,3 +271,30 @@ async def test_a_tail_tells_a_gap(node) -> None:
                 await anext(records)
         async with aclosing(log.tail("orders", 0, on_gap="skip")) as records:
             assert (await anext(records)).value == b"b"
+
+
+async def test_large_page_is_buffered_only_within_the_response_budget(node) -> None:
+    await node.create("orders", **{"max.message.bytes": 15 << 20})
+    async with AsyncExitStack() as stack:
+        ends = [await stack.enter_async_context(door(node.config.http)) for _ in range(5)]
+        for end in ends:
+            await end.frame()
+            end.send(follow(1))
+            await end.frame()
+            end.writer.transport.pause_reading()
+        transports = [*node.context.non_http]
+
+        def buffered() -> int:
+            return sum(transport.get_write_buffer_size() for transport in transports)
+
+        body = io.BytesIO(b'{"records": [{"value": "%b"}]}' % (b"x" * (14 << 20)))
+        options = {"data": body, "headers": {"Content-Type": "application/json"}}
+        await node.call("POST", "/v1/streams/orders/records", status=200, **options)
+        await node.until(buffered)
+        assert buffered() <= node.context.answers.taken
+
+        for end in ends:
+            end.writer.transport.resume_reading()
+        received = await asyncio.gather(*(values_until(end, 1) for end in ends))
+        assert [len(value) for (value,) in received] == [14 << 20] * 5
+    await node.until(lambda: node.context.answers.taken == 0)
