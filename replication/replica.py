@@ -24,6 +24,7 @@ from functools import partial
 
 from ..storage.errors import StorageError
 from ..storage.filesystem import OS_FILES, FileSystem
+from ..storage.folder.ballast import BallastFiles
 from .calls.alarms import LOOK_S, Alarms
 from .calls.backups import Backups
 from .calls.batch_reads import resolve
@@ -59,7 +60,7 @@ class Replica:
         self._config = config
         self._is_real = files is OS_FILES
         """False in a simulation, which must not depend on the real process."""
-        self._disk = files
+        self._disk = BallastFiles(config.data) if self._is_real else files
         self._runtime: AsyncioRuntime
         self._engine: Engine
         self._peers = Peers(

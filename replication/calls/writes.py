@@ -33,7 +33,11 @@ from ..state.commands import (
     AppendBatch,
     Command,
     CreateStream,
+    DeleteGroup,
     DeleteStream,
+    DeleteToken,
+    DropIndex,
+    EndTransaction,
     RefuseParts,
     Transact,
     TrimStream,
@@ -50,6 +54,11 @@ from .sizes import too_large
 
 LATE_S = 0.05
 """Period of the check for commands that have timed out."""
+_TAKEN_WHEN_CRITICAL = (
+    *(TrimStream, DeleteStream, AlterStream, DropIndex, DeleteGroup),  # they free space
+    *(EndTransaction, RefuseParts, DeleteToken),
+    AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
+)
 
 
 class Writes:
@@ -190,7 +199,9 @@ class Writes:
         if stream not in self._engine.machine.streams:
             await self.create_stream(stream, config or {}, timeout_s=timeout_s)
         append = Append(stream, encode_records([Record(text)]), 1, len(text))
-        return cast("Receipt", await self.call(batch_of(append, self.wall_ms(), key), timeout_s))
+        command = batch_of(append, self.wall_ms(), key)
+        self._check_last_room(command)
+        return cast("Receipt", await self.call(command, timeout_s))
 
     async def call(
         self,
@@ -290,6 +301,7 @@ class Writes:
         engine = self._engine
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
             check_readable(command)
+            self._check_last_room(command)
         try:
             self.check_intake()
         except Throttled as refusal:
@@ -313,6 +325,19 @@ class Writes:
         pending = Pending(command, body_bytes, settle, guard)
         engine.submit(pending)
         return pending
+
+    def _check_last_room(self, command: Command) -> None:
+        """Raise DiskFull for a command that would take the room which freeing space needs."""
+        capacity = self._engine.background.capacity
+        if not capacity.is_critical() or not self._engine.core.is_leader:
+            return
+        if capacity.last_room_bytes() < 0:
+            detail = "the leader's disk has no room to log a command"
+        elif isinstance(command, _TAKEN_WHEN_CRITICAL):
+            return
+        else:
+            detail = "the leader's disk has room only for commands that free space"
+        raise DiskFull(detail, free_bytes=capacity.free_bytes)
 
     def _excess_of(self, command: Command) -> Refused | None:
         """Return the refusal of records that are too much for the disks or for their stream."""

@@ -58,6 +58,8 @@ AGAIN_S = 1.0
 """Pause after a failure."""
 FAILED_PAUSE_S = 60.0
 """Time for which the leader leaves out a stream on which one of its steps has raised."""
+NO_ROOM_S = 60.0
+"""Pause after a pass that found the disk full."""
 BEHIND_MAX = 16
 """Pending runs beyond which the compactor works without pauses; those that wait for room count."""
 FIRST_REQUEST = 1 << 32
@@ -112,7 +114,10 @@ class Compactor:
     def no_room(self) -> NoRoom | None:
         """Return a link that this node would settle now if its disk had room; None without one."""
         machine = self._machine
-        links = [(of, run.size_bytes) for of, run in self._first_runs() if self._waits(run)]
+        waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
+        links = [
+            (of, run.size_bytes) for of, run in waiting if run.side or machine.has_too_many_runs
+        ]
         is_settling = any(isinstance(each.work, LinkWork) for each in self._drafts)
         if self._core.is_leader and machine.sides and not is_settling:
             plan = due_link(machine.streams.values(), self._settled_last)
@@ -134,6 +139,8 @@ class Compactor:
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
             return
         self._step_began = now
+        if (self._work or self._drafts) and self._capacity.is_critical():
+            self._give_up_room(now)
         if self._machine.compactions:
             self._do_run()
             return
@@ -147,6 +154,14 @@ class Compactor:
         )
         if not is_serving:
             self._do_draft(now)
+
+    def _give_up_room(self, now: float) -> None:
+        """Remove unfinished segments and begin no pass for a while: trims need the last room."""
+        if self._drafts:
+            logger.warning("compaction is put off: the disk is full", extra={"for_s": NO_ROOM_S})
+            self._look_at = now + NO_ROOM_S
+        self._forget_work()
+        self._end(*self._drafts)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
         """Take a copy; return False if it answers a repair's request instead."""
@@ -185,11 +200,12 @@ class Compactor:
                 yield stream_id, run
 
     def _waits(self, run: CompactedRun) -> bool:
-        """Return whether the run settles a link, is not begun, and has no room."""
-        if not run.side or (self._work is not None and self._work.run is run):
+        """Return whether the run is not begun, and has no room."""
+        if self._work is not None and self._work.run is run:
             return False
-        is_made = any(each.proposed == run for each in self._drafts)
-        return not is_made and not self._has_room(run.size_bytes)
+        size = run.size_bytes
+        fits = self._has_room(size) if run.side else not self._capacity.is_critical(size)
+        return not fits and not any(each.proposed == run for each in self._drafts)
 
     def _next_run(self) -> PendingRun | None:
         """Return the run under way, else the first that can be done; None if all wait for room."""
@@ -336,7 +352,7 @@ class Compactor:
             self._run(partial(or_error, draft.work.step), partial(self._draft_stepped, draft))
 
     def _due_pass(self, now: float) -> PassWork | None:
-        if now < self._look_at:
+        if now < self._look_at or self._capacity.is_critical():
             return None
         self._look_at = now + self._limits.compaction_period_s
         streams = self._machine.streams.values()
@@ -366,7 +382,8 @@ class Compactor:
         return (each for each in self._machine.streams.values() if each.id not in failed)
 
     def _has_room(self, size: int) -> bool:
-        return (self._capacity.free_bytes or 0) > ROOM_FACTOR * size
+        capacity = self._capacity
+        return (capacity.free_bytes or 0) > ROOM_FACTOR * size and not capacity.is_critical(size)
 
     def _draft_stepped(self, draft: _Draft, done: Future[Step | Exception | None]) -> None:
         step, work = done.result(), draft.work

@@ -185,6 +185,7 @@ class Persistence:
         except OSError as error:
             if error.errno != errno.ENOSPC:
                 raise
+            checkpoint.remove_unfinished(self._files, self._folder.path)
             return False
         if removes:  # only now: the previous checkpoint still named these files
             self._stream_files.remove(deleted)

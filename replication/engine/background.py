@@ -22,7 +22,7 @@ from functools import partial
 
 from ..compaction.compactor import Compactor
 from ..config import shared_settings
-from ..disk.capacity import Capacity
+from ..disk.capacity import COPIES, Capacity
 from ..disk.checkpoints import Persistence
 from ..disk.forecast import Forecast
 from ..disk.work_context import WorkContext
@@ -90,6 +90,7 @@ class Background:
             Forecast(
                 lambda: retention.growth_ends(self._machine.streams.values(), clocks.log_ms())
             ),
+            lambda: context.stream_files.deferred_bytes,
         )
         self.persistence = Persistence(context)
         self.leftovers = Leftovers(context)
@@ -120,6 +121,7 @@ class Background:
             on_fetched=on_outdated,
             on_damaged=self.persistence.renew,
             on_rotten=self.repairs.report,
+            room_bytes=self.capacity.last_room_bytes,
         )
 
     def retune(self) -> None:
@@ -224,6 +226,7 @@ class Background:
         self.capacity.poll()
         core.disk_is_short = self.capacity.is_short()
         core.disk_is_full = self.capacity.is_full()
+        core.entry_room_bytes = self.capacity.last_room_bytes() / COPIES
         # A follower knows only of its own disk; it may lead, and take appends, at any moment.
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0

@@ -58,7 +58,9 @@ class Following(Elections):
         self.disk_is_short = False
         """True below the disk's reserve. The leader takes no appends unless a majority has room."""
         self.disk_is_full = False
-        """True while the disk is too full to accept entries."""
+        """True far below the reserve: the leader sends entries only if no majority has room."""
+        self.entry_room_bytes = 0.0
+        """Size of the entries that a full disk can still take."""
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
         self._agreed = (0, 0)
@@ -90,7 +92,9 @@ class Following(Elections):
     def _on_append(self, node: Node, message: AppendEntries) -> None:
         if not self._follow(node, message):
             return
-        journal, entries = self.journal, [] if self.disk_is_full else message.entries
+        journal, entries = self.journal, message.entries
+        if self.disk_is_full and not self._has_room_for(entries):
+            entries = []
         verified = message.prev_index + len(entries)
         if message.prev_index > journal.last_index:
             self._reply(node, message, journal.last_index + 1, success=False)
@@ -108,6 +112,10 @@ class Following(Elections):
         self._agreed = (message.term, max(verified, self._agreed_index()))
         self._note_synced(message, verified)
         self._reply(node, message, verified + 1, success=True)
+
+    def _has_room_for(self, entries: list[Entry]) -> bool:
+        size = sum(len(entry.payload) for entry in entries) + self._wal.pending_bytes
+        return size <= self.entry_room_bytes
 
     def _on_commit_notice(self, node: Node, notice: CommitNotice) -> bool:
         """Take the commit index if this log has that very entry; return whether it did."""

@@ -95,7 +95,7 @@ class Leading(Following):
             if has > progress.acked or has == self._wal.last_index:
                 progress.kept_up_at = now
             progress.acked = max(progress.acked, has)
-            # A follower with a full disk drops entries: send them again.
+            # A follower with a full disk may drop entries: send them again.
             again = was_full or progress.is_full
             self._next[node] = max(0 if again else self._next[node], progress.acked + 1)
             self._count(node, progress)
@@ -121,8 +121,14 @@ class Leading(Following):
 
     def majority_has_room(self) -> bool:
         """Return whether a majority could store an append without touching its disk reserve."""
-        others = sum(not self._progress[node].is_short for node in self._others)
-        return self._quorum(others + (not self.disk_is_short))
+        roomy, connected, is_any_full = 0, 0, False
+        for node in self._others:
+            progress = self._progress[node]
+            roomy += not progress.is_short
+            connected += not progress.is_short and node in self._connected
+            is_any_full |= progress.is_full
+        # A node that is down cannot stand in for one that takes no entries.
+        return self._quorum((connected if is_any_full else roomy) + (not self.disk_is_short))
 
     def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
         """Send again from where the follower's log ends or differs, once for all messages under
@@ -195,7 +201,7 @@ class Leading(Following):
 
     def _sendable(self, node: Node, start: int, progress: Progress) -> list[Entry]:
         journal = self.journal
-        if start > self._wal.last_index or progress.is_full:
+        if start > self._wal.last_index or (progress.is_full and not self._feeds_full(progress)):
             return []
         is_under_way = start > progress.acked + 1
         if is_under_way and journal.bytes_between(progress.acked, start - 1) >= WINDOW_BYTES:
@@ -215,6 +221,15 @@ class Leading(Following):
             if is_paced:
                 progress.pace.credit_bytes -= journal.bytes_between(start - 1, entries[-1].index)
         return entries
+
+    def _feeds_full(self, progress: Progress) -> bool:
+        """Return whether a follower with a full disk gets entries now.
+
+        It does while no appends are taken, so that trims and deletions commit; once per heartbeat,
+        because it may drop them.
+        """
+        is_due = clock.now() >= progress.sent_at + self.timing.append_period_s
+        return is_due and not self.majority_has_room()
 
     def _is_needed(self, node: Node) -> bool:
         """Return whether appends wait for `node`: too few other voters keep up.

@@ -59,8 +59,10 @@ class Catchup:
         on_fetched: Callable[[], None],
         bytes_per_s: int,
         neighbours: Neighbours | None = None,
+        room_bytes: Callable[[], float] = lambda: float("inf"),
     ) -> None:
         """`on_fetched` is called when a snapshot is complete: the folder has to be reopened."""
+        self._room_bytes = room_bytes
         self._staging = staging
         self._stream_files = stream_files
         self._jobs = jobs
@@ -125,6 +127,8 @@ class Catchup:
             for piece, start in zip(pieces, starts, strict=True)
             for ask in _asks(piece.stream_id, piece.base_offset, start, piece.end, piece.generation)
         )
+        # A piece that continues a segment is copied when it is installed.
+        yield from self._room_for(max((p.end - p.start for p in pieces if p.start), default=0))
         yield from self._unless_bad(partial(staging.commit, pieces, held))
         size = sum(piece.end - piece.start for piece in pieces)
         logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
@@ -144,6 +148,13 @@ class Catchup:
         while under_way:
             yield from self._written(*under_way.popleft())
 
+    def _room_for(self, size: int) -> Steps:
+        """Wait until the disk has room for `size` more bytes."""
+        if size > self._room_bytes():
+            logger.warning("a snapshot waits for disk space", extra={"needed_bytes": size})
+        while size > self._room_bytes():
+            yield Pause(clock.now() + WAIT_S)
+
     def _source_of(self, ask: Ask) -> str | None:
         """Return the node to ask; None while a neighbour fetches what this one needs too."""
         assert self._offer is not None
@@ -156,6 +167,7 @@ class Catchup:
     def _written(self, write: Write, ask: Ask, asked: Asked) -> Steps:
         answer = yield asked
         if answer is not None and answer.data is not None and len(answer.data) == ask.length:
+            yield from self._room_for(ask.length)
             yield partial(write, ask.position, answer.data)
             self.fetched_bytes += ask.length
         elif asked.peer != self._leader and self._neighbours is not None:

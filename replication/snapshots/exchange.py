@@ -23,11 +23,13 @@ class SnapshotExchange:
         on_fetched: Callable[[], None],
         on_damaged: Callable[[], None],
         on_rotten: Callable[[int, DamagedBatch], None],
+        room_bytes: Callable[[], float],
     ) -> None:
         """`on_fetched`: a snapshot is complete, this node has to open its folder anew.
 
         `on_damaged`: this node's own checkpoint cannot be read; another one is wanted.
         `on_rotten`: bytes of a segment that another node asked for are damaged here.
+        `room_bytes`: how much a fetch may write to the disk now.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
@@ -43,6 +45,7 @@ class SnapshotExchange:
             on_fetched,
             context.limits.catchup_bytes_per_s,
             neighbours,
+            room_bytes,
         )
 
     def pace(self, bytes_per_s: int) -> None:

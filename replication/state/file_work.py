@@ -65,7 +65,7 @@ class FileWork:
         self.deleted: list[int] = []
         """Ids of deleted streams whose files are still there."""
         self.dropped = False
-        """True if trimmed segments' files are still there."""
+        """True if the files of trimmed segments or deleted streams are still there."""
         self.compactions: deque[PendingRun] = deque()
         """Compactions agreed upon, in their order, that are not yet done to the streams' files."""
         self._unwritten_bytes_max = unwritten_bytes_max
@@ -144,3 +144,4 @@ class FileWork:
         self.recent.forget_stream(stream.id)
         self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
         self.deleted.append(stream.id)
+        self.dropped = True

@@ -71,10 +71,16 @@ def load(files: FileSystem, folder: str) -> list[bytes] | None:
 
     Raises Damaged, OSError.
     """
+    remove_unfinished(files, folder)
     path = path_in(folder)
-    if files.exists(path + TEMPORARY_SUFFIX):  # left by a crash in `save`
-        files.remove(path + TEMPORARY_SUFFIX)
     return read(files, path) if files.exists(path) else None
+
+
+def remove_unfinished(files: FileSystem, folder: str) -> None:
+    """Remove what a crash or an error in `save` has left."""
+    path = path_in(folder) + TEMPORARY_SUFFIX
+    if files.exists(path):
+        files.remove(path)
 
 
 def path_in(folder: str) -> str:

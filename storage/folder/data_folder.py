@@ -4,6 +4,7 @@
     format       "cute-logger 1"
     node         whose data this is, see node_mark.py
     checkpoint   see checkpoint.py
+    ballast      room for the node's own writes on a full disk, see ballast.py
     wal/         the write-ahead log's segments
     streams/     a folder per stream: its 10-digit number
     *.damaged    damaged data, set aside until everything is fetched again
@@ -43,10 +44,11 @@ _ANY_FORMAT = re.compile(rb"cute-logger \d+\n")
 LOCK_NAME = "lock"
 FORMAT_NAME = "format"
 NODE_NAME = "node"
+BALLAST_NAME = "ballast"
 _DATA_FOLDERS = ("wal", "streams")
 _DATA_NAMES = ("checkpoint", "checkpoint.fetching", "checkpoint.fetched", *_DATA_FOLDERS)
 ASIDE_SUFFIX = ".damaged"
-_HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, "lost+found"})
+_HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, BALLAST_NAME, "lost+found"})
 """Names allowed in an unclaimed folder; the root of every ext4 disk has `lost+found`."""
 
 

@@ -103,6 +103,8 @@ async def test_a_full_follower_takes_nothing_and_catches_up_later(
     full = next(node for node in cluster.running.values() if node is not leader)
     disks.free = {full.id: RESERVE // 100}
     await until(lambda: full._engine.core.disk_is_full, "the disk to be full")
+    progress = leader._engine.core._progress.values()
+    await until(lambda: any(each.is_full for each in progress), "the leader to hear of it")
     has = full.status.applied_index
     for number in range(20):
         await cluster.append(b"%d" % number)

@@ -335,7 +335,11 @@ def _disk(vitals: Vitals) -> Iterator[Metric]:
         "Less room than the disk's reserve: appends are refused soon.",
         vitals.disk_is_short,
     )
-    yield _gauge("cute_disk_full", "No entry is accepted any more.", vitals.disk_is_full)
+    yield _gauge(
+        "cute_disk_full",
+        "Far below the reserve: entries come only if no majority has room.",
+        vitals.disk_is_full,
+    )
     if vitals.disk_full_in_ms is not None:
         yield _gauge(
             "cute_disk_full_in_seconds",

@@ -1,0 +1,193 @@
+"""Other files fill real disks to the last block: no node fails, and space can still be freed."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from cute_logger.replication.compaction import compactor
+from cute_logger.replication.config import Limits
+from cute_logger.replication.disk import capacity
+from cute_logger.replication.errors import DiskFull
+from cute_logger.replication.types import Append
+from cute_logger.storage.batches.record import Record, encode_records
+from support.replicas import PATIENT, Cluster, append_of, until
+
+MiB = 1 << 20
+LIMITS = Limits(
+    disk_reserve_bytes=64 * MiB,
+    checkpoint_after_trim_s=0.05,
+    retention_period_s=0.05,
+    compaction_period_s=0.05,
+    compaction_bytes_per_s=1 << 30,
+    checkpoint_bytes=MiB,
+    wal_segment_bytes=MiB,
+    wal_retain_bytes=MiB,
+)
+"""The ballast is 4 MiB, and a disk is critical below 2 MiB."""
+
+
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
+    """Three nodes, each on a tmpfs of its own."""
+    monkeypatch.setattr(capacity, "LOOK_S", 0.05)
+    made = Cluster(tmp_path, 3, LIMITS, PATIENT)
+    with contextlib.ExitStack() as mounts:
+        for folder in map(made.folder_of, made.addresses):
+            folder.mkdir()
+            if run("mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", folder):
+                pytest.skip("cannot mount a tmpfs")
+            mounts.callback(run, "umount", "--lazy", folder)
+        await made.start()
+        try:
+            yield made
+            assert not any(node.failed.done() for node in made.running.values())
+        finally:
+            for name in list(made.running):
+                await made.crash(name)
+
+
+def run(*command: object) -> int:
+    return subprocess.run(list(map(str, command)), check=False, capture_output=True).returncode
+
+
+def fill(cluster: Cluster, *names: str) -> None:
+    for folder in map(cluster.folder_of, names or cluster.addresses):
+        with (folder / "other").open("ab") as file, contextlib.suppress(OSError):
+            while free := shutil.disk_usage(folder).free:
+                os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, free)
+
+
+async def refuses_appends(cluster: Cluster) -> None:
+    leader = await cluster.leader()
+    await until(lambda: leader._engine.background.room_bytes < 0, "the leader to notice")
+    with pytest.raises(DiskFull):
+        await leader.writes.append(append_of(b"refused"), timeout_s=60)
+
+
+async def frees(cluster: Cluster, size: int) -> None:
+    folders = list(map(cluster.folder_of, cluster.running))
+    await until(lambda: all(shutil.disk_usage(each).free >= size for each in folders), "free space")
+
+
+async def load(cluster: Cluster, stream: str, mebibytes: int) -> None:
+    """Append one segment per MiB, all with one key, and wait until every node has them."""
+    leader = await cluster.leader()
+    await leader.writes.create_stream(stream, {"segment.bytes": MiB}, timeout_s=60)
+    body = encode_records([Record(bytes(MiB - 1000), b"key")])
+    for _ in range(mebibytes):
+        await leader.writes.append(Append(stream, body, 1, MiB - 1000), timeout_s=60)
+    for node in cluster.running.values():
+        machine = node._engine.machine
+        await until(lambda m=machine: m.applied_index >= leader.status.applied_index, "apply")
+        await until(lambda m=machine: not m.unwritten_bytes, "the segments")
+
+
+async def test_space_is_freed_on_disks_without_a_free_block(cluster: Cluster) -> None:
+    for stream in ("trimmed", "deleted", "retained", "compacted"):
+        await load(cluster, stream, 4)
+    await load(cluster, "s", 0)
+    await cluster.append(b"kept")
+
+    fill(cluster)
+    await refuses_appends(cluster)
+    await (await cluster.leader()).writes.trim("trimmed", 4, timeout_s=60)
+    await frees(cluster, 3 * MiB)
+
+    for name in cluster.addresses:
+        await cluster.crash(name)
+    fill(cluster)
+    await cluster.start()
+    await refuses_appends(cluster)
+    await (await cluster.leader()).writes.delete_stream("deleted", timeout_s=60)
+    await frees(cluster, 3 * MiB)
+
+    await cluster.stop("n1")  # the others are a majority only together
+    for stream, change in (
+        ("retained", {"retention.records": 1}),
+        ("compacted", {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}),
+    ):
+        fill(cluster)
+        await (await cluster.leader()).writes.alter_stream(stream, change, timeout_s=60)
+        await frees(cluster, MiB)
+    fill(cluster, "n1")
+    await cluster.start("n1")
+    assert await cluster.values("n1") == [b"kept"]
+
+
+async def test_other_commands_leave_the_room_for_a_deletion(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(LIMITS, "wal_retain_bytes", 1 << 30)  # so the log only grows
+    await load(cluster, "s", 4)
+    fill(cluster)
+    await refuses_appends(cluster)
+    leader = await cluster.leader()
+    with pytest.raises(DiskFull, match="only for commands that free space"):  # noqa: PT012
+        for _ in range(1000):
+            await leader.writes.create_stream("t", {"x": "x" * 20_000}, timeout_s=60)
+    await leader.writes.delete_stream("s", timeout_s=60)
+    await frees(cluster, 2 * MiB)
+
+
+async def test_disks_that_fill_during_appends_lose_nothing(cluster: Cluster) -> None:
+    await load(cluster, "s", 0)
+    leader, acknowledged = await cluster.leader(), dict[int, bytes]()
+
+    async def produce(value: bytes) -> None:
+        with contextlib.suppress(DiskFull):
+            while True:
+                receipt = await leader.writes.append(append_of(value), timeout_s=60)
+                acknowledged[receipt.first_offset] = value
+
+    producers = asyncio.gather(*(produce(bytes([number]) * 20_000) for number in range(8)))
+    await until(lambda: len(acknowledged) > 50, "some appends")
+    fill(cluster)
+    await producers
+    for name in cluster.running:
+        assert dict(enumerate(await cluster.values(name))) == acknowledged
+
+
+async def test_compaction_without_room_waits(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(compactor, "NO_ROOM_S", 0.5)
+    leader = await cluster.leader()
+    await leader.writes.create_stream("s", {"segment.bytes": 8 * MiB}, timeout_s=60)
+    for number in (0, *range(90)):
+        body = encode_records([Record(bytes(100_000), b"%d" % number)])
+        await leader.writes.append(Append("s", body, 1, 100_000), timeout_s=60)
+    fill(cluster)
+    change = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
+    await leader.writes.alter_stream("s", change, timeout_s=60)
+    await until(lambda: "compaction is put off" in caplog.text, "the warning")
+
+    for name in cluster.running:
+        (cluster.folder_of(name) / "other").unlink()
+    measures = [node.status.vitals().measures for node in cluster.running.values()]
+    await until(lambda: all(each.compactions for each in measures), "compaction")
+
+
+async def test_snapshot_without_room_waits(
+    cluster: Cluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader = await cluster.leader()
+    behind = next(name for name in cluster.running if name != leader.id)
+    await cluster.stop(behind)
+    await load(cluster, "s", 8)
+    await until(lambda: leader._engine.core.journal.base_index > 7, "the log to be dropped")
+    fill(cluster, behind)
+    await cluster.start(behind)
+    await until(lambda: "a snapshot waits for disk space" in caplog.text, "the warning")
+
+    (cluster.folder_of(behind) / "other").unlink()
+    node = cluster.running[behind]
+    await until(lambda: node.status.applied_index >= leader.status.applied_index, "the snapshot")
+    assert len(await cluster.values(behind)) == 8
