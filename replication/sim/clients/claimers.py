@@ -126,6 +126,8 @@ class Claimer(Caller):
         """Check that the condition really failed: the key has a record after the one seen."""
         keys = {offset: key for offset, key, _ in self._records()}
         is_behind = claim.since is not None and in_the_way > claim.since
+        if in_the_way == -1 and claim.since not in (None, -1) and claim.since not in keys:
+            return  # a restore or a forced recovery has lost the record that was seen
         if not is_behind or keys.get(in_the_way) != claim.key:
             text = f"{claim}: {in_the_way} is said to be in the way"
             self.world.checks.violate("a condition that holds was refused", text)
