@@ -23,8 +23,10 @@ from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
 from ...storage.filesystem import make_folders
+from ...storage.indexes.open_trees import OpenTrees
 from ...storage.indexes.segment_filter import SegmentFilter, load_filter
 from ...storage.indexes.value_tree import Origin, ValueIndex
+from ..runtime.descriptors import descriptor_shares
 
 FILTERS_BYTES_MAX: Final = 64 << 20
 """Size of the filters kept loaded; the least recently used go first."""
@@ -57,6 +59,7 @@ class IndexFiles:
         self._root = root
         self._disk_id = disk_id
         self._durable = durable
+        self._open_trees = OpenTrees(descriptor_shares().trees)
         self._trees: dict[IndexRef, ValueIndex] = {}
         self._loaded: OrderedDict[tuple[IndexRef, FilterName], SegmentFilter] = OrderedDict()
         self._loaded_bytes = 0
@@ -92,7 +95,14 @@ class IndexFiles:
     def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
         """Open a tree, unsynced if `is_far` says its offset lags much. Raises NoRoom, OSError."""
         folder, identity = self._folder(ref), self._identity(ref)
-        open_it = partial(ValueIndex.open, folder, identity, durable=self._durable, origin=origin)
+        open_it = partial(
+            ValueIndex.open,
+            folder,
+            identity,
+            durable=self._durable,
+            origin=origin,
+            trees=self._open_trees,
+        )
         tree = open_it(backfill=False)
         if is_far(tree.through) and not tree.is_backfilling:
             tree.close()

@@ -37,6 +37,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (snapshot_source, "IDLE_S", 4.0),
     (held, "MEMORY_BYTES", 1_000),
     (descriptors, "STORES_MAX", 2),
+    (descriptors, "TREES_MAX", 2),
     (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
     (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
     (side_work, "SEGMENT_BYTES_MAX", 600),

@@ -17,6 +17,9 @@
 `find` may be called while another thread writes. Readers take turns at one cursor, which the writer
 moves on to each commit. So a reader only reads mapped pages: to begin a transaction it would write
 to LMDB's lock file, which a frozen file system does not let it.
+
+Trees that share an `OpenTrees` are *suspended* when others need their descriptors: the files are
+closed, and the next use opens them again. A back-fill's commits are synced before that.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ import shutil
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 import msgspec
@@ -36,6 +39,7 @@ import msgspec
 from ..errors import StorageError
 from ..filesystem import OS_FILES, make_folders, share_owner
 from .lmdb_file import boot, why_torn, write_durably
+from .open_trees import OpenTrees
 from .tree_check import TreeCheck, TreeSum
 from .tree_entries import META_KEY, Found, find_entries
 
@@ -94,7 +98,9 @@ class _Snapshot(NamedTuple):
 class ValueIndex:
     """A secondary index that maps values to the offsets of their records; `open` makes one."""
 
-    def __init__(self, folder: str, identity: bytes, origin: Origin, *, durable: bool) -> None:
+    def __init__(
+        self, folder: str, identity: bytes, origin: Origin, trees: OpenTrees, *, durable: bool
+    ) -> None:
         self.origin = origin
         self.through = 0
         self.witness: Witness | None = None
@@ -108,6 +114,11 @@ class ValueIndex:
         """The last commit, for readers; None while the tree is closed."""
         self._reading = threading.Lock()
         """Lock of whoever uses or replaces `_snapshot`, or replaces the map."""
+        self._writing = threading.Lock()
+        """Lock of whoever uses `_env` without `_reading`."""
+        self._trees = trees
+        self._is_suspended = False
+        self._is_unsynced = False
 
     @classmethod
     def open(
@@ -118,13 +129,16 @@ class ValueIndex:
         backfill: bool,
         durable: bool = True,
         origin: Origin = _NO_ORIGIN,
+        trees: OpenTrees | None = None,
     ) -> ValueIndex:
         """Open or create the tree in `folder`; `identity` names the index it must hold. Blocks.
 
         With `backfill` nothing is synced until `end_backfill`; without `durable` nothing ever is.
         `origin` is that of a new tree. Raises NoRoom, OSError.
         """
-        index = cls(folder, identity, origin, durable=durable)
+        trees = trees or OpenTrees(1)
+        trees.make_room(may_sync=True)
+        index = cls(folder, identity, origin, trees, durable=durable)
         reason = index._why_not()
         if reason is None:
             try:
@@ -138,14 +152,20 @@ class ValueIndex:
             "an index is not usable, builds it anew", extra={"path": folder, "reason": reason}
         )
         shutil.rmtree(folder)
-        index = cls(folder, identity, origin, durable=durable)
+        index = cls(folder, identity, origin, trees, durable=durable)
         index._open(backfill=backfill)
         return index
 
     @property
     def is_open(self) -> bool:
         """False after `close`, and after a failure to map the file again."""
-        return self._snapshot is not None
+        # Whoever holds the lock may be between two states; a later call decides.
+        if not self._reading.acquire(blocking=False):
+            return True
+        try:
+            return self._snapshot is not None or self._is_suspended
+        finally:
+            self._reading.release()
 
     def _why_not(self) -> str | None:
         """Return why the folder's files must not be opened, None if they may be."""
@@ -180,6 +200,63 @@ class ValueIndex:
             self.through, self.witness, self.origin = meta.through, meta.witness, meta.origin
             self._sum = TreeSum(meta.entries, meta.digest)
         self._show_commit()
+        # An earlier process, or an earlier `open`, may have left a back-fill's commits unsynced.
+        self._is_unsynced = self.is_backfilling and self._durable and not is_empty
+        self._trees.use(self)
+
+    def suspend(self, *, may_sync: bool) -> bool:
+        """Close the files until their next use; return False if the tree is in use, or unsynced."""
+        import lmdb
+
+        with ExitStack() as held:
+            for lock in (self._writing, self._reading):
+                if not lock.acquire(blocking=False):
+                    return False
+                held.callback(lock.release)
+            if self._is_unsynced and not may_sync:
+                return False
+            if self._snapshot is not None:
+                with suppress(lmdb.Error):  # the tree stays closed, and its owner builds it anew
+                    if self._is_unsynced:  # a later descriptor may not hear of a failed write
+                        self._env.sync(True)
+                    self._is_suspended = True
+                self._snapshot, self._is_unsynced = None, False
+            self._env.close()
+            self._trees.forget(self)
+            return True
+
+    def _resume(self, *, may_sync: bool) -> None:
+        """Open the files of a suspended tree; the caller holds `_reading`. Raises BadIndex.
+
+        The tree is closed for good unless the files are as they were left.
+        """
+        self._trees.make_room(may_sync=may_sync)
+        try:
+            if (reason := why_torn(f"{self._folder}/data.mdb")) is not None:
+                raise BadIndex(reason)
+            self._map()
+            with _translating_errors():
+                self._renew_snapshot()
+            if self._snapshot is None or self._snapshot.through != self.through:
+                raise BadIndex("its file has changed while it was closed")
+        except (StorageError, OSError) as error:
+            self._snapshot = None
+            self._env.close()
+            raise BadIndex(f"its file could not be opened again: {error}") from error
+        finally:
+            self._is_suspended = False
+
+    @contextmanager
+    def _held_open(self) -> Iterator[None]:
+        """Keep the tree from being suspended during the block. Raises BadIndex."""
+        with self._writing:
+            if self._is_suspended:
+                with self._reading:
+                    if self._is_suspended:  # else a reader was first
+                        self._resume(may_sync=True)
+            if self._snapshot is not None:
+                self._trees.use(self)
+            yield
 
     @contextmanager
     def _without_readers(self) -> Iterator[None]:
@@ -240,17 +317,19 @@ class ValueIndex:
         import lmdb
 
         total = self._sum.plus(TreeSum.of(entries) if passed is None else passed)
-        while True:
-            try:
-                self._write(entries, self._meta(through, witness, total))
-                break
-            except lmdb.MapFullError:
-                with self._without_readers():
-                    self._env.set_mapsize(2 * self._env.info()["map_size"])
-            except lmdb.Error as error:
-                raise _failure(error) from error
-        self.through, self.witness, self._sum = through, witness, total
-        self._show_commit()
+        with self._held_open():
+            self._is_unsynced = self.is_backfilling and self._durable
+            while True:
+                try:
+                    self._write(entries, self._meta(through, witness, total))
+                    break
+                except lmdb.MapFullError:
+                    with self._without_readers():
+                        self._env.set_mapsize(2 * self._env.info()["map_size"])
+                except lmdb.Error as error:
+                    raise _failure(error) from error
+            self.through, self.witness, self._sum = through, witness, total
+            self._show_commit()
 
     def _meta(self, through: int, witness: Witness | None, total: TreeSum) -> bytes:
         return msgspec.msgpack.encode(
@@ -270,9 +349,10 @@ class ValueIndex:
         """Make the tree durable, and every commit from now on. Raises BadIndex, NoRoom."""
         if not self.is_backfilling:
             return
-        with _translating_errors():
+        with self._held_open(), _translating_errors():
             if self._durable:
                 self._env.sync(True)
+            self._is_unsynced = False
             with self._without_readers():
                 self._env.close()
                 self.is_backfilling = False
@@ -307,7 +387,8 @@ class ValueIndex:
     def reading(self, *, waits: bool = True) -> Iterator[tuple[lmdb.Cursor | None, int]]:
         """Yield a cursor on the last commit, and its `through`. Raises BadIndex.
 
-        Yields None and 0 if the tree is closed; unless it `waits`, also if another thread has it.
+        Yields None and 0 if the tree is closed; unless it `waits`, also if it is suspended or
+        another thread has it.
         """
         import lmdb
 
@@ -315,6 +396,10 @@ class ValueIndex:
             yield None, 0
             return
         try:
+            if self._is_suspended and waits:
+                self._resume(may_sync=False)
+            if self._snapshot is not None:
+                self._trees.use(self)
             yield (None, 0) if self._snapshot is None else self._snapshot[1:]
         except lmdb.Error as error:
             if waits:  # a transaction that has met a bad page refuses all others too
@@ -329,13 +414,13 @@ class ValueIndex:
 
         Raises BadIndex, NoRoom, OSError; this tree may be closed then.
         """
-        with _translating_errors():
+        with other._held_open(), _translating_errors():
             if self._durable:
                 other._env.sync(True)
         other.close()
         data = f"{self._folder}/data.mdb"
         # Freeing a large file takes long. While it is open, that waits until readers are back.
-        with open(data, "rb"), self._without_readers():
+        with self._held_open(), open(data, "rb"), self._without_readers():
             self._env.close()
             os.replace(f"{other._folder}/data.mdb", data)
             self.through, self.witness, self._sum = other.through, other.witness, other._sum
@@ -346,7 +431,7 @@ class ValueIndex:
 
     def begin_check(self) -> TreeCheck:
         """Begin a walk over all entries, to be ended before `replace_with`. Raises BadIndex."""
-        with _translating_errors(), self._env.begin() as transaction:
+        with self._held_open(), _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
         if self.through and packed != self._meta(self.through, self.witness, self._sum):
             raise BadIndex("it does not say how much is in it")
@@ -354,7 +439,7 @@ class ValueIndex:
 
     def check(self, walk: TreeCheck, visits_max: int) -> bool:
         """Check the next `visits_max` entries; return True at the end. Raises BadIndex."""
-        with _translating_errors(), self._env.begin() as transaction:
+        with self._held_open(), _translating_errors(), self._env.begin() as transaction:
             is_done = walk.step(transaction, visits_max)
         if walk.fault is not None:
             raise BadIndex(walk.fault)
@@ -364,6 +449,8 @@ class ValueIndex:
         """Close the tree; every completed `add` stays. Closing twice is allowed."""
         with self._reading:
             self._snapshot = None
+            self._is_suspended = False
+            self._trees.forget(self)
             if hasattr(self, "_env"):
                 self._env.close()
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, Record
 from cute_logger.replication.runtime import descriptors
 from support.ports import free_ports
 
@@ -18,6 +18,8 @@ from .test_node_process import DEADLINE_S, ended, process
 
 LIMIT = 256
 STREAMS = [f"s{number}" for number in range(LIMIT + 20)]
+INDEXED = STREAMS[1 : LIMIT // 3 + 10]
+"""Open trees would take three descriptors each."""
 VALUE = b"x" * 5000
 """Larger than the offset index's interval, so that each segment has an index."""
 
@@ -54,8 +56,10 @@ async def test_more_streams_and_connections_than_open_files(tmp_path: Path) -> N
     async def fill(client: AsyncClient, names: list[str]) -> None:
         for name in names:
             await client.create_stream(name)
+            if name in INDEXED:
+                await client.create_index(name, "by-key", on="key")
             for _ in range(2):
-                await client.produce(name, [VALUE])
+                await client.produce(name, [Record(VALUE, key=name)])
 
     async with process(data, ports, preexec_fn=limit_files) as node, AsyncClient(url) as client:
         await client.create_stream(STREAMS[0])
@@ -74,6 +78,12 @@ async def test_more_streams_and_connections_than_open_files(tmp_path: Path) -> N
 
     async with process(data, ports, preexec_fn=limit_files) as node, AsyncClient(url) as client:
         await client.produce(STREAMS[0], [VALUE])
+        for name in INDEXED:
+            async with asyncio.timeout(DEADLINE_S):
+                while (await client.indexes(name))[0].state != "ready":
+                    await asyncio.sleep(0.05)
+        for name in INDEXED:
+            assert (await client.get(name, name)).offset == 1
         await cute("--server", url, "backup", "create", tmp_path / "backups")
         node.send_signal(signal.SIGTERM)
         assert (await ended(node))[0] == 0
