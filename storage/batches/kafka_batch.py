@@ -23,6 +23,7 @@ _KEPT_PLACE: Final = struct.Struct(">qi")
 _PLACE: Final = struct.Struct(">qii")
 """Base offset, length and leader epoch: the fields that Kafka's checksum does not cover."""
 _EPOCH_MASK: Final = 2**31 - 1
+_ONE_BYTE: Final = tuple(bytes((number,)) for number in range(0x80))
 
 
 def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, Buffer]:
@@ -104,7 +105,9 @@ def _text(data: str | bytes | None) -> tuple[bytes, bytes]:
 def _varint(number: int) -> bytes:
     number = (number << 1) ^ (number >> 63)
     if number < 0x80:
-        return bytes((number,))
+        return _ONE_BYTE[number]
+    if number < 0x4000:
+        return bytes((number & 0x7F | 0x80, number >> 7))
     parts = bytearray()
     while number >= 0x80:
         parts.append(number & 0x7F | 0x80)
