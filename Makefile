@@ -7,7 +7,7 @@ STAMP  := $(VENV)/.installed
 TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
 LOADS  := memory catchup backup compaction millions order indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
 
-.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours chaos mutations fuzz clean
+.PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
 
 up: $(BIN)/cute  ## a local cluster of three nodes; Ctrl-C stops it and keeps its data
 	$(BIN)/cute up
@@ -76,6 +76,9 @@ profile: $(STAMP)  ## processor time of a produce and a read, layer by layer; so
 
 hours: $(STAMP)  ## two hours of mixed load: memory, open files, threads and checkpoint time of each node
 	$(TRIAL).hours $(BENCH)
+
+model: $(STAMP)  ## the whole product against a model, ending in a backup and a restore; BENCH="--minutes 60" (10)
+	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m model $(BENCH)
 
 chaos: $(STAMP)  ## every kind of fault on real processes, networks and disks, five times each; needs root
 	$(TRIAL).chaos $(BENCH)

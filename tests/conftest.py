@@ -18,7 +18,7 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 FIRST = (
-    *("sim", "faults", "cluster", "test_packaging.py", "test_site.py", "test_surface.py"),
+    *("model", "sim", "faults", "cluster", "test_packaging.py", "test_site.py", "test_surface.py"),
     *("examples", "page", "deploy", "testing", "cli"),
 )
 """Folders and files that take long. Begun last, one would keep the other workers waiting."""

@@ -1,0 +1,120 @@
+"""The comparison of a node with the model, by every registered way of reading.
+
+One plain read of each partition is checked against the model's bounds; that is the node's *view*.
+Every other reader has to agree with the view exactly. If one does not, and retention or compaction
+has changed the view meanwhile, it reads again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from random import Random
+
+from cute_logger.client import AsyncClient, OffsetTrimmed
+
+from .model import Difference, Entry, Partition, expect, require, rows_of
+from .run import DEADLINE_S, Run, flattened, listed, operation
+
+
+@dataclass
+class View:
+    """The records that one node has at one moment."""
+
+    run: Run
+    node: str
+    log: AsyncClient
+    """A client that reads from this node alone."""
+    kept: dict[Partition, list[Entry]]
+    starts: dict[Partition, int]
+
+    @property
+    def random(self) -> Random:
+        return self.run.random
+
+    @property
+    def url(self) -> str:
+        return self.run.cluster.url(self.node)
+
+
+READERS: list[Callable[[View], Awaitable[None]]] = []
+
+
+def reader(read: Callable[[View], Awaitable[None]]) -> Callable:
+    """Register `async def read(view)`, which raises Difference unless it reads what `view` has."""
+    READERS.append(read)
+    return read
+
+
+def client_of(run: Run, node: str) -> AsyncClient:
+    """Return a client that does not move on to the other nodes, whose files may differ."""
+    url = run.cluster.url(node)
+    client = AsyncClient(url, timeout=DEADLINE_S / 2)
+    client._caller._endpoints.candidates = lambda **_: [url]
+    return client
+
+
+async def view_of(run: Run, node: str, log: AsyncClient) -> View:
+    view = View(run, node, log, {}, {})
+    for partition in run.model.partitions:
+        what = f"{partition.name} at {node}"
+        pages = await _pages_of(log, partition)
+        start = pages[0].log_start_offset
+        expect(f"{what}: high watermark", pages[0].high_watermark, partition.end)
+        kept = partition.check_kept(what, rows_of(flattened(pages)))
+        first = kept[0].row.offset if kept else partition.end
+        require(
+            partition.start <= start <= first,
+            f"{what}: expected a log start offset of {partition.start} to {first}, got {start}",
+        )
+        missing = set(partition.entries[start:]).difference(kept)
+        lost = sorted(entry.row.offset for entry in missing if not entry.may_be_compacted)
+        require(not lost, f"{what}: lacks {lost} after its log start offset {start}")
+        if len(pages) == 1:  # else a compaction may have run between two of them
+            keys = {entry.row.key for entry in kept}
+            newest = partition.newest_by_key()
+            revived = [key for key in keys if newest[key] in missing]
+            require(not revived, f"{what}: the tombstones of {revived} went before their records")
+        view.kept[partition], view.starts[partition] = kept, start
+        run.counts["compacted records seen"] += len(missing)
+    return view
+
+
+async def _pages_of(log: AsyncClient, partition: Partition) -> list:
+    """Read a whole partition, again if retention removed records meanwhile."""
+    while True:
+        try:
+            pages = await listed(log.read_pages(partition.name, consistency="linearizable"))
+        except OffsetTrimmed:
+            continue
+        pages = pages or [await log.read_page(partition.name, consistency="linearizable")]
+        if pages[0].log_start_offset == pages[-1].log_start_offset:
+            return pages
+
+
+async def compare(run: Run, node: str) -> None:
+    run.note(f"compare {node}")
+    async with client_of(run, node) as log:
+        await log.read_log_page("none", consistency="linearizable")
+        view = await view_of(run, node, log)
+        for read in READERS:
+            while True:
+                try:
+                    await read(view)
+                    break
+                except (Difference, OffsetTrimmed) as error:
+                    before, view = view, await view_of(run, node, log)
+                    if (view.kept, view.starts) == (before.kept, before.starts):
+                        error.add_note(f"in the reader {read.__name__}, at {node}")
+                        raise
+                    run.counts["reads repeated"] += 1
+
+
+async def compare_all(run: Run) -> None:
+    for node in run.cluster.http:
+        await compare(run, node)
+
+
+@operation(weight=3)
+async def compare_one(run: Run) -> None:
+    await compare(run, run.node())

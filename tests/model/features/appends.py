@@ -1,0 +1,120 @@
+"""Appends and transactions, by the Python client and over HTTP."""
+
+from __future__ import annotations
+
+import base64
+from types import SimpleNamespace
+from typing import Any
+
+import msgpack
+
+from cute_logger.client import TxAppend, TxCommit
+from cute_logger.common.headers import in_json
+
+from ..contents import stamped
+from ..model import Content, each_to, expect, require
+from ..run import Run, eventually, operation
+
+
+@operation(weight=8, is_retried=True)
+async def produce(run: Run) -> None:
+    partition = await run.partition()
+    compression = run.random.choice([None, None, "zstd", "lz4"])
+    await run.append(partition, run.some(partition), compression=compression)
+
+
+@operation(weight=4, is_retried=True)
+async def fill_segments(run: Run) -> None:
+    partition = await run.partition()
+    for _ in range(run.random.randint(2, 8)):
+        filler = run.contents.filler(run.random, partition, 7_000)
+        await run.append(partition, [filler, *run.some(partition)[:3]])
+
+
+@operation(weight=2, is_retried=True)
+async def produce_twice(run: Run) -> None:
+    """Append under an idempotency key, and repeat an append of this or an earlier step."""
+    partition, key = await run.partition(), f"step-{len(run.steps)}"
+    contents = run.some(partition)
+    receipt = await run.append(partition, contents, idempotency_key=key)
+    sent = run.notes.setdefault("idempotent appends", [])
+    sent.append((partition, contents, key, receipt.first_offset))
+    partition, contents, key, offset = run.random.choice([e for e in sent if not e[0].is_deleted])
+    records = [content.record() for content in contents]
+    again = await run.log.produce(partition.name, records, idempotency_key=key)
+    expect(f"repeat of {key}", (again.duplicate, again.first_offset), (True, offset))
+
+
+@operation(weight=2, is_retried=True)
+async def produce_batching(run: Run) -> None:
+    partition = await run.partition()
+    contents = [stamped(run.random, content) for content in run.some(partition)]
+    async with run.log.producer(partition.name, batch_records=4) as producer:
+        sent = [await producer.send(content.record()) for content in contents]
+    offsets = [await future for future in sent]
+    expect("offsets", offsets, list(range(partition.end, partition.end + len(contents))))
+    run.model.write(each_to(partition, contents))
+
+
+@operation(weight=3)
+async def produce_over_http(run: Run) -> None:
+    """Append JSON or msgpack at any node, and retry as the manual says."""
+    partition, node = await run.partition(), run.node()
+    contents = run.some(partition)
+    headers = {"Idempotency-Key": f"step-{len(run.steps)}"}
+    if run.random.random() < 0.5:
+        body = {"json": {"records": [json_of(content) for content in contents]}}
+    else:
+        records = [_fields_of(each) | {"key": each.key, "value": each.value} for each in contents]
+        body = {"data": msgpack.packb({"records": records})}
+        headers["Content-Type"] = "application/msgpack"
+    url = f"{run.cluster.url(node)}/v1/streams/{partition.name}/records"
+
+    async def send() -> None:
+        async with run.http.post(url, headers=headers | JSON, **body) as response:
+            result = await response.json(content_type=None)
+        require(not result.get("retryable"), f"append at {node}: {result}")
+        results.append(result)
+
+    results: list[dict[str, Any]] = []
+    await eventually(send)
+    require("first_offset" in results[0], f"append at {node}: {results[0]}")
+    run.model.acknowledge(partition, contents, SimpleNamespace(**results[0]))
+
+
+JSON = {"Accept": "application/json"}
+
+
+def json_of(content: Content) -> dict[str, Any]:
+    """Return a record as HTTP and `cute import` take it."""
+    fields = _fields_of(content) | {"value": None}
+    for name, data in (("key", content.key), ("value", content.value)):
+        try:
+            fields |= {} if data is None else {name: data.decode()}
+        except UnicodeDecodeError:
+            fields.pop(name, None)
+            fields[f"{name}_b64"] = base64.b64encode(data).decode()
+    return fields
+
+
+def _fields_of(content: Content) -> dict[str, Any]:
+    fields = {} if content.timestamp is None else {"timestamp": content.timestamp}
+    if content.headers is not None:
+        return fields | {"headers": dict(content.headers)}
+    return fields | {"header_list": in_json(content.pairs)}
+
+
+@operation(weight=3, is_retried=True)
+async def transact(run: Run) -> None:
+    """Append to several streams, perhaps twice to one, and commit an offset."""
+    partitions = [await run.partition() for _ in range(run.random.randint(1, 3))]
+    parts = [(partition, run.some(partition)) for partition in partitions]
+    read = await run.partition()
+    offset = run.random.randint(0, read.end)
+    receipt = await run.log.transact(
+        [TxAppend(partition.name, [each.record() for each in some]) for partition, some in parts],
+        [TxCommit("billing", read.name, offset)],
+    )
+    for (partition, contents), part in zip(parts, receipt.appends, strict=True):
+        run.model.acknowledge(partition, contents, part)
+    read.offsets["billing"] = offset

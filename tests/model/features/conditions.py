@@ -1,0 +1,163 @@
+"""Conditional appends: a condition that the cluster cannot prove does not hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from cute_logger.client import (
+    BeyondHighWatermark,
+    ConditionFailed,
+    InvalidRequest,
+    NoMatch,
+    OffsetTrimmed,
+    OutcomeUnknown,
+    SessionLost,
+    TxAppend,
+    Unchanged,
+    UnknownIndex,
+    UnknownStream,
+)
+
+from ..model import Partition, Row, require, short
+from ..run import Run, operation
+from .indexes import NULL, indexed_partition, items_of, matches, some_query, some_value, term_of
+
+REFUSALS = (ConditionFailed, OffsetTrimmed, BeyondHighWatermark, InvalidRequest)
+REPLACED = (UnknownStream, UnknownIndex, SessionLost)
+"""Further refusals of a condition that was derived from another stream or cluster."""
+Conflict = Callable[[Row], bool | None]
+
+
+def _some_offset(run: Run, partition: Partition) -> int:
+    """Choose the offset after which a condition looks; it may lie beyond the stream's end."""
+    last = partition.end - 1
+    beyond = last + run.random.choice([1, 1_000])
+    return run.random.choice([-1, last, run.random.randint(-1, last), max(-1, last - 4), beyond])
+
+
+def _outcomes(partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
+    """Return whether the condition may hold, may fail, or both."""
+    partition.allow_removals()
+    if not partition.start <= after + 1 <= partition.end:
+        return {False}
+    outcomes = {True} if after + 1 >= partition.may_start else {True, False}
+    for entry in partition.entries[after + 1 :]:
+        verdict = conflicts(entry.row)
+        if verdict and not entry.may_be_compacted:
+            return {False}
+        if verdict is not False:
+            outcomes.add(False)
+    return outcomes
+
+
+def _topic_outcomes(run: Run, partition: Partition, after: int, conflicts: Conflict) -> set[bool]:
+    """Likewise for a condition without a stream id: with -1 a topic's name covers all of it."""
+    covers_all = after == -1 and partition.name == partition.topic
+    covered = run.model.topic(partition.topic) if covers_all else [partition]
+    each = [_outcomes(one, after, conflicts) for one in covered]
+    return {False} if {False} in each else set().union(*each)
+
+
+async def _attempt(
+    run: Run,
+    partition: Partition,
+    outcomes: Callable[[], set[bool]],
+    refusals: tuple = REFUSALS,
+    **condition: Any,
+) -> None:
+    """Append under the condition, alone or in a transaction, and check the outcome."""
+    run.note(short(condition))
+    contents, other = run.some(partition), await run.partition()
+    parts = [(partition, contents)]
+    if other is not partition and run.random.random() < 0.3:
+        parts.insert(0, (other, run.some(other)))
+    appends = [
+        TxAppend(each.name, [c.record() for c in some], **(condition if each is partition else {}))
+        for each, some in parts
+    ]
+    try:
+        if len(parts) > 1:
+            receipts = (await run.log.transact(appends)).appends
+        else:
+            receipts = [await run.log.produce(partition.name, appends[0].records, **condition)]
+    except (*refusals, OutcomeUnknown) as refusal:
+        # A refusal after a lost response leaves the client unsure. The model is not: a retry of an
+        # append that was written would have got its receipt.
+        run.counts["conditions failed"] += 1
+        require(False in outcomes(), f"a condition that holds was refused: {refusal!r}")
+        return
+    run.counts["conditions held"] += 1
+    require(True in outcomes(), f"a condition that cannot be proved held: {short(condition)}")
+    for (each, some), receipt in zip(parts, receipts, strict=True):
+        run.model.acknowledge(each, some, receipt)
+
+
+@operation(is_retried=True)
+async def append_if_offset(run: Run) -> None:
+    partition = await run.partition()
+    offset = max(0, partition.end + run.random.choice([0, 0, -1, 1]))
+    await _attempt(run, partition, lambda: {offset == partition.end}, if_offset=offset)
+
+
+@operation(weight=3, is_retried=True)
+async def append_if_unchanged(run: Run) -> None:
+    partition = await run.partition()
+    key, since = run.random.choice(run.contents.keys), _some_offset(run, partition)
+
+    def outcomes() -> set[bool]:
+        return _topic_outcomes(run, partition, since, lambda row: row.key == key)
+
+    await _attempt(run, partition, outcomes, only_if=Unchanged(key, since))
+
+
+@operation(weight=4, is_retried=True)
+async def append_if_no_match(run: Run) -> None:
+    partition = await indexed_partition(run)
+    after, name = _some_offset(run, partition), run.random.choice(sorted(partition.indexes))
+    on = partition.indexes[name][0]
+    value = some_value(run, partition, on)
+    if on != "key" and value[0] != NULL and run.random.random() < 0.5:
+        query, condition = [[(name, [value])]], NoMatch(name, term_of(value, on), after)
+    else:
+        query = some_query(run, partition)
+        condition = NoMatch.any(*items_of(query, partition), after=after)
+
+    def outcomes() -> set[bool]:
+        return _topic_outcomes(
+            run, partition, after, lambda row: matches(run.model, partition, query, row)
+        )
+
+    await _attempt(run, partition, outcomes, only_if=condition)
+
+
+@operation(weight=2)
+async def decide_then_append(run: Run) -> None:
+    """Derive a condition from a query, and use it or one from an earlier step."""
+    partition = await indexed_partition(run)
+    query = some_query(run, partition)
+    seen = await run.log.query(
+        partition.name, *items_of(query, partition), consistency="linearizable"
+    )
+    decisions = run.notes.setdefault("decisions", [])
+    decisions.append((run.cluster, partition, dict(partition.indexes), query, seen))
+    cluster, read, indexes, query, seen = run.random.choice(decisions[-4:])
+    partition = next((each for each in run.model.partitions if each.name == read.name), None)
+    if partition is None:
+        return
+    if partition is not read or cluster is not run.cluster:
+        # Give the stream the same indexes and length, so that only its identity differs.
+        for name, (on, kind) in indexes.items():
+            await run.log.create_index(partition.name, name, on, kind=kind, replace=True)
+        partition.indexes.update(indexes)
+        while partition.end < seen.high_watermark:
+            await run.append(partition, run.some(partition))
+        run.counts["conditions from a replaced stream"] += 1
+        await _attempt(run, partition, lambda: {False}, REFUSALS + REPLACED, only_if=seen.condition)
+    elif indexes.items() <= partition.indexes.items():
+
+        def outcomes() -> set[bool]:
+            after = seen.high_watermark - 1
+            return _outcomes(read, after, lambda row: matches(run.model, read, query, row))
+
+        await _attempt(run, partition, outcomes, only_if=seen.condition)

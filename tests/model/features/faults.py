@@ -1,0 +1,45 @@
+"""Restarts, failovers and lost disks, none of which changes the model."""
+
+from __future__ import annotations
+
+import shutil
+from contextlib import suppress
+
+from cute_logger.client import OutcomeUnknown
+
+from ..run import Run, operation
+from .appends import fill_segments
+from .streams import trim
+
+
+@operation()
+async def kill_node(run: Run) -> None:
+    """Kill a node, go on without it, and start it again, perhaps with an empty disk."""
+    node, loses_disk = run.node(), run.random.random() < 0.4
+    run.note(f"{node}{', empty disk' * loses_disk}")
+    await run.read_metrics(node)
+    run.kill(node)
+    await fill_segments(run)
+    await trim(run)
+    if loses_disk:
+        shutil.rmtree(run.cluster.data_of(node))
+    run.cluster.start(node)
+    await run.leader()
+
+
+@operation(weight=0.5)
+async def restart_all(run: Run) -> None:
+    await run.read_metrics(*run.cluster.http)
+    if run.random.random() < 0.5:
+        run.note("cleanly")
+        run.cluster.stop()
+    run.kill(*run.cluster.http)
+    run.cluster.start()
+    await run.leader()
+
+
+@operation()
+async def transfer_leadership(run: Run) -> None:
+    with suppress(OutcomeUnknown):  # on a busy machine another node may win
+        await run.log.transfer_leadership(run.node())
+    await run.leader()

@@ -1,0 +1,128 @@
+"""Reading all streams in the order of their commits, where no removal goes unreported."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any
+
+from cute_logger.client import AsyncClient, Record
+
+from ..compare import View, reader
+from ..model import Entry, Model, Partition, expect, require, rows_of
+from ..run import DEADLINE_S, Run, eventually, flattened, listed, observer, operation
+from .groups import ending_in_a_marker
+
+
+def _located(model: Model, what: str, records: Sequence[Record]) -> list[tuple[Partition, Entry]]:
+    """Return the model's entries for records of the global order, and check both their orders."""
+    found = []
+    for record, row in zip(records, rows_of(records), strict=True):
+        named = (each for each in reversed(model.history) if each.name == record.stream)
+        partition = next(each for each in named if each.created_after < record.index)
+        where = f"{what}: {partition.name} at {row.offset}"
+        require(row.offset < partition.end, f"{where} was never written")
+        entry = partition.entries[row.offset]
+        entry.index = entry.index or record.index
+        expect(where, (row, record.index), (entry.row, entry.index))
+        found.append((partition, entry))
+    writes = [(entry.write, entry.index) for _, entry in found]
+    expect(f"{what}: order of writes", writes, sorted(writes))
+    for partition in model.history:
+        offsets = [entry.row.offset for each, entry in found if each is partition]
+        expect(f"{what}: order in {partition.name}", offsets, sorted(set(offsets)))
+    return found
+
+
+def _check_gaps(what: str, partition: Partition, missed: Sequence[Entry], pages: list[Any]) -> None:
+    """Check that a gap covers each of the records that a reader did not get."""
+    gaps = [gap for page in pages for gap in page.gaps if gap.stream == partition.name]
+    for entry in missed:
+        index = entry.index or partition.created_after + 1
+        require(
+            entry.may_be_compacted or any(gap.through >= index for gap in gaps),
+            f"{what}: {partition.name} at {entry.row.offset}, index {entry.index}, "
+            f"is neither read nor in the gaps {gaps}",
+        )
+
+
+@reader
+async def all_streams(view: View) -> None:
+    model, size = view.run.model, view.random.choice([20, 20_000])
+    records = await view.log.read_log("*", page_records=size, on_gap="skip")
+    whole = _located(model, "global order", records)
+    for partition, kept in view.kept.items():
+        found = [entry.row for each, entry in whole if each is partition]
+        expect(f"{partition.name} in the global order", found, [entry.row for entry in kept])
+    require(all(partition in view.kept for partition, _ in whole), "a deleted stream was read")
+    backwards = await view.log.read_log("*", order="desc", page_records=size, on_gap="skip")
+    expect("global order backwards", _located(model, "backwards", backwards[::-1]), whole)
+    if not whole:
+        return
+    after = view.random.choice(whole)[1].index - 1
+    pages = await listed(view.log.read_log_pages("*", after, page_records=size, on_gap="skip"))
+    what = f"global order after {after}"
+    found = _located(model, what, flattened(pages))
+    expect(what, found, [(partition, entry) for partition, entry in whole if entry.index > after])
+    for partition in model.history:
+        later = {entry for entry in partition.entries if (entry.index or 0) > after}
+        _check_gaps(what, partition, later.difference(view.kept.get(partition, ())), pages)
+
+
+@operation(is_retried=True)
+async def consume_all_streams(run: Run) -> None:
+    """Resume a group in the global order: it gets every record once that it has not had."""
+    last, records = await ending_in_a_marker(run), []
+    async with run.log.consume_log("*", group="projection", on_gap="skip") as consumer:
+        async for record in consumer:
+            records.append(record)
+            if record.index == last.entries[-1].index and record.key == last.entries[-1].row.key:
+                await consumer.transact()
+                break
+    got = {entry for _, entry in _located(run.model, "projection", records)}
+    had = run.notes.setdefault("projected", set())
+    require(not got & had, f"the projection got {len(got & had)} records again")
+    had |= got
+    for partition in run.model.partitions:
+        partition.allow_removals()
+        missed = [
+            e.row.offset for e in filter(partition.is_certain, partition.entries) if e not in had
+        ]
+        require(not missed, f"the projection missed {missed} of {partition.name}")
+
+
+@observer
+@asynccontextmanager
+async def subscriber(run: Run) -> AsyncIterator[None]:
+    """Follow all streams through every fault: each record comes once, or a gap names it."""
+    after, pages = await run.applied_index(), []
+    known = {partition: partition.end for partition in run.model.history}
+
+    async def follow() -> None:
+        async with AsyncClient(run.cluster.urls, timeout=DEADLINE_S) as log:
+            async for page in log.tail_log_pages("*", after, on_gap="skip"):
+                pages.append(page)  # noqa: PERF401  # they are looked at while it runs
+
+    following = asyncio.create_task(follow())
+    try:
+        yield
+        await run.create(f"last-{len(run.clusters)}", {})
+        last = run.model.partitions[-1]
+        index = (await run.append(last, run.some(last))).index
+
+        async def caught_up() -> None:
+            if following.done():
+                following.result()
+            require(pages and pages[-1].next >= index, "the subscriber did not reach the end")
+
+        await eventually(caught_up)
+    finally:
+        following.cancel()
+        with suppress(asyncio.CancelledError):
+            await following
+    got = {entry for _, entry in _located(run.model, "subscriber", flattened(pages))}
+    for partition in run.model.history:
+        partition.allow_removals()
+        missed = [each for each in partition.entries[known.get(partition, 0) :] if each not in got]
+        _check_gaps("subscriber", partition, missed, pages)

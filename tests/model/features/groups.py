@@ -1,0 +1,61 @@
+"""Consumer groups: committed offsets, and consumers that write their results exactly once."""
+
+from __future__ import annotations
+
+from cute_logger.client import TxAppend
+
+from ..compare import View, reader
+from ..model import Content, Partition, expect, rows_of
+from ..run import Run, operation
+
+
+async def ending_in_a_marker(run: Run) -> Partition:
+    """Choose a partition and append a record that stays, at which a reader can stop."""
+    partition = await run.partition(lambda each: each.retention("ms") < 0)
+    await run.append(partition, [Content(b"marker %d" % len(run.steps), b"end")])
+    return partition
+
+
+@operation(is_retried=True)
+async def commit_offset(run: Run) -> None:
+    partition = await run.partition()
+    offset = run.random.randint(0, partition.end)
+    await run.log.commit_offset("billing", partition.name, offset)
+    partition.offsets["billing"] = offset
+
+
+@operation(weight=2, is_retried=True)
+async def consume(run: Run) -> None:
+    """Resume at the group's offset, and write results for some records up to the end."""
+    source = await ending_in_a_marker(run)
+    target = await run.partition(lambda each: each is not source)
+    start, found = source.offsets.get("billing", 0), []
+    async with run.log.consume(source.name, group="billing", on_gap="skip") as consumer:
+        async for record in consumer:
+            found.append(record)
+            if record.offset == source.end - 1 or record.offset % 16 == 0:
+                results = run.some(target)[:2]
+                appends = [TxAppend(target.name, [each.record() for each in results])]
+                run.model.acknowledge(
+                    target, results, (await consumer.transact(appends)).appends[0]
+                )
+            if record.offset == source.end - 1:
+                break
+    source.check_kept(f"consumer of {source.name} from {start}", rows_of(found), start)
+    source.offsets["billing"] = source.end
+
+
+@reader
+async def committed_offsets(view: View) -> None:
+    found = {
+        (group.name, position.stream): position.offset
+        for group in await view.log.groups()
+        for position in group.streams
+        if group.name not in ("workers", "projection")  # their operations check where they resume
+    }
+    expected = {
+        (group, partition.name): offset
+        for partition in view.kept
+        for group, offset in partition.offsets.items()
+    }
+    expect("committed offsets", sorted(found.items()), sorted(expected.items()))

@@ -1,0 +1,90 @@
+"""Workers: each record is a job that is done once, in the order of its key, and never early."""
+
+from __future__ import annotations
+
+import time
+
+from cute_logger.client import TxAppend
+
+from ..model import Content, Partition, Row, expect, require, rows_of
+from ..run import Run, eventually, operation
+from .groups import ending_in_a_marker
+
+NOT_BEFORE = "cute-not-before"
+YEAR_MS = 365 * 86_400_000
+
+
+def _is_delayed(row: Row) -> bool:
+    return int(dict(row.pairs).get(NOT_BEFORE, 0)) > time.time() * 1000 + YEAR_MS / 2
+
+
+@operation(is_retried=True)
+async def delay_job(run: Run) -> None:
+    """Append a job that is due in a moment, or in a year, under a key of its own."""
+    partition = await run.partition()
+    due = int(time.time() * 1000) + run.random.choice([200, YEAR_MS])
+    await run.append(
+        partition, [Content(b"due %d" % len(run.steps), b"", ((NOT_BEFORE, str(due)),))]
+    )
+
+
+@operation(weight=2, is_retried=True)
+async def work(run: Run) -> None:
+    """Do all jobs that are due: the last one with a result, and one becomes a dead letter."""
+    queue = await ending_in_a_marker(run)
+    target = await run.partition(
+        lambda each: each.topic != queue.topic and not each.compacts and each.retention("ms") < 0
+    )
+    queue.allow_removals()
+    entries = filter(queue.is_certain, queue.entries)
+    waiting = {each.row.offset for each in entries if not _is_delayed(each.row)} - queue.done
+    failing = run.random.choice([None, *sorted(waiting)[:-1]])
+    options = {"attempts": 1, "dead_letters": target.name}
+    results, receipt, last_of_key = run.some(target)[:2], None, {}
+    async with run.log.work(queue.name, group="workers", **options) as worker:
+        async for job in worker:
+            (row,) = rows_of([job.record])
+            _check_job(queue, row, last_of_key)
+            async with job:
+                if row.offset == failing:
+                    raise ValueError("this job fails \ud83d")
+                if row.offset == queue.end - 1 and failing is None:
+                    appends = [TxAppend(target.name, [each.record() for each in results])]
+                    (receipt,) = (await worker.transact(job, appends)).appends
+            waiting.discard(row.offset)
+            if not waiting:
+                break
+    if receipt is not None:
+        run.model.acknowledge(target, results, receipt)
+    if failing is not None:
+        await _adopt_dead_letter(run, queue.entries[failing].row, target)
+
+
+def _check_job(queue: Partition, row: Row, last_of_key: dict) -> None:
+    what = f"job {row.offset} of {queue.name}"
+    expect(what, row, queue.entries[row.offset].row)
+    require(row.offset not in queue.done, f"{what} was handed out after it was done")
+    require(not _is_delayed(row), f"{what} was handed out a year early")
+    if row.key is not None:
+        require(last_of_key.get(row.key, -1) < row.offset, f"{what} was overtaken in its key")
+        last_of_key[row.key] = row.offset
+    queue.done.add(row.offset)
+
+
+async def _adopt_dead_letter(run: Run, job: Row, target: Partition) -> None:
+    """Check the dead letter, which the cluster wrote, and add it to the model."""
+
+    async def arrived() -> None:
+        page = await run.log.read_page(target.name, target.end, consistency="linearizable")
+        expect(f"dead letters in {target.name}", len(page.records), 1)
+        letters.extend(rows_of(page.records))
+
+    letters: list[Row] = []
+    await eventually(arrived)
+    (letter,) = letters
+    got = (letter.key, letter.value, dict(letter.pairs)["cute-offset"])
+    expect("dead letter", got, (job.key, job.value, str(job.offset)))
+    own = [[pair for pair in row.pairs if not pair[0].startswith("cute-")] for row in (letter, job)]
+    expect("headers of a dead letter", *own)
+    run.model.write([(target, Content(*letter[1:]))])
+    run.counts["dead letters"] += 1

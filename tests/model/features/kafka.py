@@ -1,0 +1,166 @@
+"""Kafka's protocol: producers, transactions of any size, partitions, and Fetch."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from aiokafka import AIOKafkaProducer, TopicPartition
+from aiokafka.record.memory_records import MemoryRecords
+
+from support.kafka import kafka, one
+
+from ..compare import View, reader
+from ..contents import stamped
+from ..model import Content, Partition, Row, expect, require
+from ..run import Run, eventually, operation
+from .reads import rows
+
+NOT_LEADER = 6
+INVALID_PARTITIONS = 37
+LARGE_BYTES = 4_400_000
+"""More than a transaction keeps in memory."""
+
+
+def _producer(run: Run, **options: Any) -> AIOKafkaProducer:
+    return AIOKafkaProducer(
+        bootstrap_servers=[url.removeprefix("http://") for url in run.cluster.urls],
+        enable_idempotence=True,
+        retry_backoff_ms=20,
+        **options,
+    )
+
+
+def _compression(run: Run) -> str | None:
+    return run.random.choice([None, "gzip", "snappy", "lz4", "zstd"])
+
+
+def _as_bytes(pairs: Any) -> tuple:
+    return tuple((name, each.encode() if isinstance(each, str) else each) for name, each in pairs)
+
+
+async def _send(producer: AIOKafkaProducer, parts: list[tuple[Partition, Content]]) -> list[int]:
+    sent = [
+        await producer.send(
+            partition.topic,
+            content.value,
+            content.key,
+            partition.number,
+            content.timestamp,
+            list(_as_bytes(content.pairs)),
+        )
+        for partition, content in parts
+    ]
+    return [metadata.offset for metadata in await asyncio.gather(*sent)]
+
+
+async def _some_parts(run: Run, count: int) -> list[tuple[Partition, Content]]:
+    partitions = [await run.partition() for _ in range(count)]
+    return [(each, stamped(run.random, one)) for each in partitions for one in run.some(each)]
+
+
+@operation(weight=3, is_retried=True)
+async def kafka_produce(run: Run) -> None:
+    parts = await _some_parts(run, 1)
+    end = parts[0][0].end
+    async with _producer(run, compression_type=_compression(run)) as producer:
+        offsets = await _send(producer, parts)
+    expect("offsets from Kafka", offsets, list(range(end, end + len(parts))))
+    run.model.write(parts)
+
+
+async def _transact(run: Run, parts: list[tuple[Partition, Content]], **options: Any) -> None:
+    """Send records and an offset, let another writer overtake them, then commit or abort."""
+    read, commits = await run.partition(), run.random.random() < 0.8
+    offset = run.random.randint(0, read.end)
+    run.note("commit" if commits else "abort")
+    async with _producer(run, transactional_id="till", **options) as producer:
+        await producer.begin_transaction()
+        await _send(producer, parts)
+        offsets = {TopicPartition(read.topic, read.number): offset}
+        await producer.send_offsets_to_transaction(offsets, "copiers")
+        if run.random.random() < 0.3:
+            await run.append(parts[0][0], run.some(parts[0][0]))
+        await (producer.commit_transaction() if commits else producer.abort_transaction())
+    if commits:
+        run.model.write(parts)
+        read.offsets["copiers"] = offset
+
+
+@operation(weight=2, is_retried=True)
+async def kafka_transaction(run: Run) -> None:
+    await _transact(run, await _some_parts(run, 2), compression_type=_compression(run))
+
+
+@operation(weight=0.1, is_retried=True)
+async def kafka_large_transaction(run: Run) -> None:
+    parts = await _some_parts(run, 2)
+    partition = parts[0][0]
+    fillers = (run.contents.filler(run.random, partition, LARGE_BYTES // 20) for _ in range(20))
+    await _transact(run, parts + [(partition, stamped(run.random, each)) for each in fillers])
+
+
+@operation(weight=0.5)
+async def add_partition(run: Run) -> None:
+    partition = await run.partition(lambda each: len(run.model.topic(each.topic)) < 3)
+    count, after = len(run.model.topic(partition.topic)) + 1, await run.applied_index()
+    topics = [{"name": partition.topic, "partition_count": count, "assignments": None}]
+
+    async def add() -> None:
+        async with kafka(("127.0.0.1", run.cluster.http[await run.leader()])) as end:
+            options = {"timeout_ms": 30_000, "only_check": False}
+            (result,) = (await end.ask("CreatePartitions", topics=topics, **options))["topics"]
+        require(result["error"] in (0, INVALID_PARTITIONS), f"CreatePartitions: {result}")
+
+    await eventually(add)
+    run.model.add_partitions(partition.topic, count, partition.config, after)
+
+
+@reader
+async def fetch(view: View) -> None:
+    """Only the leader serves Fetch."""
+    async with kafka(("127.0.0.1", view.run.cluster.http[view.node])) as end:
+        for partition, kept in view.kept.items():
+            start = offset = view.random.randint(view.starts[partition], partition.end)
+            bytes_max, found = view.random.choice([1, 20_000, 1 << 20]), []
+            while offset < partition.end:
+                result = await _fetch(end, partition, offset, bytes_max)
+                if result["error"] == NOT_LEADER:
+                    return
+                got = (result["error"], result["high_watermark"])
+                expect(f"Fetch of {partition.name} at {offset}", got, (0, partition.end))
+                fetched, next_offset = _decoded(result["records"])
+                require(next_offset > offset, f"Fetch of {partition.name} is stuck at {offset}")
+                found += [row for row in fetched if row.offset >= offset]
+                offset = next_offset
+            expected = [row._replace(pairs=_as_bytes(row.pairs)) for row in rows(kept, start)]
+            expect(f"Fetch of {partition.name} from {start}", found, expected)
+            view.run.counts["records fetched"] += len(found)
+
+
+async def _fetch(end: Any, partition: Partition, offset: int, bytes_max: int) -> dict[str, Any]:
+    wanted = {"index": partition.number, "offset": offset, "bytes_max": bytes_max}
+    response = await end.ask(
+        "Fetch",
+        11,
+        replica=-1,
+        wait_ms=0,
+        bytes_min=0,
+        bytes_max=bytes_max,
+        isolation=1,
+        session=0,
+        topics=[{"name": partition.topic, "partitions": [wanted | {"log_start_offset": -1}]}],
+        forgotten=[],
+        rack="",
+    )
+    return one(response["topics"])
+
+
+def _decoded(data: bytes) -> tuple[list[Row], int]:
+    """Return the records as aiokafka decodes them, and the offset after the last batch."""
+    batches, found, next_offset = MemoryRecords(bytes(data)), [], 0
+    while batch := batches.next_batch():
+        require(batch.validate_crc(), "a fetched batch has a wrong checksum")
+        found += [Row(r.offset, r.key, r.value, tuple(r.headers), r.timestamp) for r in batch]
+        next_offset = batch.next_offset
+    return found, next_offset
