@@ -152,7 +152,7 @@ def _watched(
             continue
         others = partitions_of(machine.streams, name)[1:]
         first.next_partition = first.next_partition or partition_name(name, len(others) + 1)
-        if others and (values_left := values_left - len(others) * excluded.value_count) < 0:
+        if others and (values_left := values_left - len(others) * _value_count(condition)) < 0:
             raise InvalidRequest(
                 f"the conditions exceed {PARTITION_VALUES_MAX} values in all partitions of {name}",
                 field="if",
@@ -165,6 +165,10 @@ def _watched(
                 else searches.query(other.stream, items).as_condition()
             )
             yield other, same, other.add(Excluded(same, 0, part_index))
+
+
+def _value_count(condition: NoRecord) -> int:
+    return sum(len(term.values) for item in condition.items for term in item) or 1
 
 
 def _renamed(items: AskedItems, first: Watch, partition: Stream) -> AskedItems | None:

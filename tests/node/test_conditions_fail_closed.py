@@ -144,6 +144,7 @@ async def test_look_ups_in_partitions_are_bounded(log, monkeypatch) -> None:
     await create(log, partitions=3)
     with pytest.raises(InvalidRequest, match="all partitions of s"):
         await log.produce("s", "v", only_if=KINDS)
+    await log.produce("s", "v", only_if=KINDS[:2])
 
 
 # ---- work and errors
