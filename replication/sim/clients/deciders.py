@@ -192,7 +192,7 @@ class Decider(Caller):
                 violate("another answer to a repeat", f"{decision}: {outcome!r}")
             # A restore or a forced recovery may have lost the record that was seen.
             is_lost = decision.after >= 0 and not any(self._matches([[]], decision.after - 1))
-            if (newer[:1] or [-1 if is_lost else None]) != [outcome.facts["actual"]]:
+            if ([-1] if is_lost else newer[:1]) != [outcome.facts["actual"]]:
                 violate("a condition that holds was refused", f"{decision}: {outcome!r}, {newer}")
         elif decision.once is not None or not isinstance(outcome, OutcomeUnknown):
             self.later(0.1, partial(self._attempt, decision))
