@@ -87,7 +87,12 @@ class Capacity:
         """Free bytes at the last look, less those spent since; None before the first look."""
         if self._free_bytes is None:
             return None
-        # The ballast is part of the reserve, so it does not make a disk short any sooner.
+        return max(0, self._free_bytes - self._spent_bytes)
+
+    def _own_bytes(self) -> float:
+        """Return the free bytes with the ballast, which is part of the reserve."""
+        if self._free_bytes is None:
+            return float("inf")
         ballast_bytes = min(self._ballast_bytes, self.reserve_bytes // RESERVE_SHARE)
         return max(0, self._free_bytes + ballast_bytes - self._spent_bytes)
 
@@ -100,21 +105,18 @@ class Capacity:
 
     def room_bytes(self) -> float:
         """Return the bytes that may be appended above the reserve; negative below it."""
-        free = self.free_bytes
-        return float("inf") if free is None else (free - self.reserve_bytes) / COPIES
+        return (self._own_bytes() - self.reserve_bytes) / COPIES
 
     def is_short(self) -> bool:
         """Return whether the reserve is touched."""
         return self.room_bytes() < 0
 
     def is_full(self) -> bool:
-        free = self.free_bytes
-        return free is not None and free < self.reserve_bytes // FULL_SHARE
+        return self._own_bytes() < self.reserve_bytes // FULL_SHARE
 
     def is_critical(self, size: int = 0) -> bool:
         """Return whether writing `size` bytes would leave only the room for freeing space."""
-        free = self.free_bytes
-        is_below = free is not None and free - size < self.reserve_bytes // CRITICAL_SHARE
+        is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
         return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
 
     def last_room_bytes(self) -> float:

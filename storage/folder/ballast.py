@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import errno
 import os
+import sys
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import closing, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -23,7 +24,7 @@ from .data_folder import BALLAST_NAME
 T = TypeVar("T")
 
 STEP_BYTES: Final = 256 * 1024
-BYTES_MIN: Final = 1024 * 1024
+BYTES_MIN: Final = 2 * 1024 * 1024
 """The size while the disk is far from full, without the room for a checkpoint."""
 BYTES_MAX: Final = 16 * 1024 * 1024
 RESERVE_SHARE: Final = 16
@@ -59,16 +60,16 @@ class BallastFiles(FileSystemWrapper):
         """
         files, wanted = self._files, BYTES_MIN
         free = files.free_bytes(self._folder)
-        if free < reserve_bytes + NEAR_BYTES:
+        if reserve_bytes < free < reserve_bytes + NEAR_BYTES:  # a short disk has nothing to spare
             wanted = max(wanted, min(reserve_bytes // RESERVE_SHARE, BYTES_MAX))
         wanted += _size(checkpoint.path_in(self._folder)) // STEP_BYTES * STEP_BYTES
         with self._lock, suppress(OSError):  # the node works without it
             size = _size(self._path)
             end = min(wanted, size + free - wanted)
             if size < end:
-                with closing(files.open(self._path, create=not files.exists(self._path))) as file:
-                    for position in range(size, end, STEP_BYTES):
-                        file.write_at(position, [bytes(STEP_BYTES)])
+                if not files.exists(self._path):
+                    files.open(self._path, create=True).close()
+                _allocate(self._path, size, end - size)
         return _size(self._path)
 
     def make_room(self, error: OSError) -> None:
@@ -96,32 +97,26 @@ class _BallastFile:
 
     def __init__(self, files: BallastFiles, file: File) -> None:
         self._files = files
-        self._file = file
+        self._write_at = file.write_at
+        self.size, self.read_at, self.truncate = file.size, file.read_at, file.truncate
+        self.sync, self.map, self.close = file.sync, file.map, file.close
 
     def write_at(self, position: int, buffers: Sequence[Buffer]) -> None:
         while True:
             try:
-                return self._file.write_at(position, buffers)
+                return self._write_at(position, buffers)
             except OSError as error:
                 self._files.make_room(error)
 
-    def size(self) -> int:
-        return self._file.size()
 
-    def read_at(self, position: int, length: int) -> bytes:
-        return self._file.read_at(position, length)
-
-    def truncate(self, size: int) -> None:
-        self._file.truncate(size)
-
-    def sync(self) -> None:
-        self._file.sync()
-
-    def map(self, length: int) -> memoryview:
-        return self._file.map(length)
-
-    def close(self) -> None:
-        self._file.close()
+def _allocate(path: str, size: int, added: int) -> None:
+    """Add allocated bytes to a file of `size` bytes; without writing them, where that works."""
+    with open(path, "r+b") as file:
+        if sys.platform == "darwin":
+            file.seek(size)
+            file.write(bytes(added))
+        else:
+            os.posix_fallocate(file.fileno(), size, added)
 
 
 def _size(path: str) -> int:

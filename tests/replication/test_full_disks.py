@@ -58,10 +58,10 @@ def run(*command: object) -> int:
     return subprocess.run(list(map(str, command)), check=False, capture_output=True).returncode
 
 
-def fill(cluster: Cluster, *names: str) -> None:
+def fill(cluster: Cluster, *names: str, left_bytes: int = 0) -> None:
     for folder in map(cluster.folder_of, names or cluster.addresses):
         with (folder / "other").open("ab") as file, contextlib.suppress(OSError):
-            while free := shutil.disk_usage(folder).free:
+            while (free := shutil.disk_usage(folder).free - left_bytes) > 0:
                 os.posix_fallocate(file.fileno(), os.fstat(file.fileno()).st_size, free)
 
 
@@ -84,10 +84,15 @@ async def load(cluster: Cluster, stream: str, mebibytes: int) -> None:
     body = encode_records([Record(bytes(MiB - 1000), b"key")])
     for _ in range(mebibytes):
         await leader.writes.append(Append(stream, body, 1, MiB - 1000), timeout_s=60)
+    await written(cluster)
+
+
+async def written(cluster: Cluster) -> None:
+    """Wait until every node has all records in its segments."""
+    index = (await cluster.leader()).status.applied_index
     for node in cluster.running.values():
         machine = node._engine.machine
-        await until(lambda m=machine: m.applied_index >= leader.status.applied_index, "apply")
-        await until(lambda m=machine: not m.unwritten_bytes, "the segments")
+        await until(lambda m=machine: m.applied_index >= index and not m.unwritten_bytes, "writes")
 
 
 async def test_space_is_freed_on_disks_without_a_free_block(cluster: Cluster) -> None:
@@ -164,7 +169,8 @@ async def test_compaction_without_room_waits(
     for number in (0, *range(90)):
         body = encode_records([Record(bytes(100_000), b"%d" % number)])
         await leader.writes.append(Append("s", body, 1, 100_000), timeout_s=60)
-    fill(cluster)
+    await written(cluster)
+    fill(cluster, left_bytes=2 * MiB)  # enough to begin a pass, not to end it
     change = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
     await leader.writes.alter_stream("s", change, timeout_s=60)
     await until(lambda: "compaction is put off" in caplog.text, "the warning")
