@@ -1,6 +1,6 @@
-"""The repository's pages as a site in build/site, without internet: `make site`.
+"""Build the manual as a static site in build/site, offline: `make site`.
 
-They are laid into build/pages as they lie here, so that a link means the same in both places.
+The pages are copied to build/pages with the repository's layout, so links work in both places.
 """
 
 from __future__ import annotations
@@ -12,16 +12,18 @@ import sys
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ROOT / "build" / "pages"
 SITE: Final = ROOT / "build" / "site"
 PARTS: Final = ("*.md", "*.svg", "docs", "deploy", "tests/examples")
 
+Menu: TypeAlias = list[dict[str, "str | Menu"]]
+
 
 def main() -> None:
-    """Build the site. Raises CalledProcessError if a link on any page leads nowhere."""
+    """Build the site. Raises CalledProcessError if any page has a broken link."""
     shutil.rmtree(PAGES, ignore_errors=True)
     listed = ("git", "ls-files", "-z", "--cached", "--others", "--exclude-standard", "--", *PARTS)
     for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):
@@ -31,12 +33,12 @@ def main() -> None:
     subprocess.run(
         (sys.executable, "-m", "zensical", "build", "--strict", "--clean"), cwd=ROOT, check=True
     )
-    shutil.copytree(PAGES, SITE, dirs_exist_ok=True)  # what llms.txt leads to
+    shutil.copytree(PAGES, SITE, dirs_exist_ok=True)  # llms.txt links to the sources
     (SITE / "llms.txt").write_text("\n".join(llms_txt()) + "\n")
 
 
 def llms_txt() -> Iterator[str]:
-    """Yield the lines of https://llmstxt.org: each page of the menu, and what is on it."""
+    """Yield the lines of https://llmstxt.org: each page in the menu, with its headings."""
     project = tomllib.loads((ROOT / "zensical.toml").read_text())["project"]
     yield f"# {project['site_name']}\n\n> {project['site_description']}"
     for group in project["nav"]:
@@ -45,9 +47,18 @@ def llms_txt() -> Iterator[str]:
             yield f"\n- [{title}]({pages})"
             continue
         yield f"\n## {title}\n"
-        for entry in pages:
-            ((name, page),) = entry.items()
+        for name, page in menu_pages(pages):
             yield f"- [{name}]({page}): {sections(PAGES / page)}".removesuffix(": ")
+
+
+def menu_pages(menu: Menu) -> Iterator[tuple[str, str]]:
+    """Yield the title and path of each page in a menu, including its submenus."""
+    for entry in menu:
+        ((title, target),) = entry.items()
+        if isinstance(target, str):
+            yield title, target
+        else:
+            yield from menu_pages(target)
 
 
 def sections(page: Path) -> str:

@@ -23,8 +23,12 @@ from support.replicas import until
 
 START_S = 180
 """A busy machine boots slowly, and here it boots three."""
-PAGES = ("README.md", "nightly-backup.md", "monitoring.md")
-GUIDE = "\n".join((ROOT / "deploy" / page).read_text() for page in PAGES)
+PAGES = (
+    (ROOT / "deploy/README.md").read_text(),
+    (ROOT / "docs/backups.md").read_text().split("\n## Nightly backups\n")[1].split("\n## ")[0],
+    (ROOT / "deploy/monitoring.md").read_text(),
+)
+GUIDE = "\n".join(PAGES)
 PROGRAMS = {
     "ssh": """
 [ "$1" = -n ] && shift && exec < /dev/null

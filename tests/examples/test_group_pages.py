@@ -14,7 +14,9 @@ import pytest
 from cute_logger.testing import CuteCluster
 
 DOCS = Path(__file__).parents[2] / "docs"
-PAGES = (DOCS / "consumers.md").read_text() + (DOCS / "workers.md").read_text()
+WORKERS = (DOCS / "workers.md").read_text().split("\n## Dead letters\n")[0]
+"""The sections from there on are run by `test_guides.py`."""
+PAGES = (DOCS / "consumers.md").read_text() + WORKERS
 PROGRAMS = re.findall(r"^```python\n([^`]*? group=.*?)^```$", PAGES, re.MULTILINE | re.DOTALL)
 MADE = {
     "billing": ("invoices", [b"for a pear", b"for two apples"]),

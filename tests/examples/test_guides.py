@@ -31,18 +31,23 @@ def cluster(
     return cute_cluster
 
 
+def text_of(page: str) -> str:
+    """Return a page, or for `PAGE#TITLE` its second-level section with that title."""
+    path, _, title = page.partition("#")
+    text = (ROOT / path).read_text()
+    return text.split(f"\n## {title}\n")[1].split("\n## ")[0] if title else text
+
+
 def commands(page: str) -> Iterator[tuple[str, str]]:
     """Yield what stands behind each `$`, and the JSON that the page shows below it."""
-    for block in re.findall(r"(?:^ {4}.*\n)+", (ROOT / page).read_text(), re.MULTILINE):
+    for block in re.findall(r"(?:^ {4}.*\n)+", text_of(page), re.MULTILINE):
         for part in re.split(r"^ {4}\$ ", block, flags=re.MULTILINE)[1:]:
             command, brace, answer = part.partition("\n    {")
             yield command, brace.strip() + answer
 
 
 def programs(page: str) -> list[str]:
-    return re.findall(
-        r"^```python\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL
-    )
+    return re.findall(r"^```python\n(.*?)^```$", text_of(page), re.MULTILINE | re.DOTALL)
 
 
 def localized(cluster: CuteCluster, text: str) -> str:
@@ -121,7 +126,7 @@ def shape(answer: str) -> str:
 
 
 @pytest.mark.parametrize(
-    "page", ["README.md", "docs/http.md", "docs/indexes.md", "docs/retention.md", "docs/workers.md"]
+    "page", ["README.md", "docs/http.md", "docs/retention.md", "docs/workers.md#Over HTTP"]
 )
 def test_a_session_is_answered_as_shown(cluster: CuteCluster, page: str) -> None:
     type_session(cluster, page)
@@ -164,19 +169,19 @@ def test_the_readmes_program_reads_what_it_wrote_and_resumes(cluster: CuteCluste
 
 
 def test_a_job_that_fails_becomes_a_dead_letter_and_is_resent(cluster: CuteCluster) -> None:
-    (program,) = programs("docs/dead-letters.md")
+    (program,) = programs("docs/workers.md#Dead letters")
     output = Path("output")
     with started(cluster, program, output):
         wait_for_offset(cluster, "senders", "mails", 2)
     assert output.read_text() == "a mail to ann@example.org\n"
-    type_session(cluster, "docs/dead-letters.md")
+    type_session(cluster, "docs/workers.md#Dead letters")
     log = cluster.client()
     assert log.resend("mails.dead", 0).duplicate
     assert [each.value for each in log.read("mails")] == [b"ann@example.org", b"bob", b"bob"]
 
 
 def test_cron_on_two_machines_queues_one_job(cluster: CuteCluster) -> None:
-    create, produce = (each for each, _ in commands("docs/nightly-jobs.md"))
+    create, produce = (each for each, _ in commands("docs/workers.md#Scheduled jobs"))
     today = produce.replace("$(date +%F)", "2027-01-01")  # midnight may pass between the two
     run(cluster, ["sh", "-e", "-c", create + today + today])
     jobs = cluster.client().read("reports", consistency="linearizable")
@@ -184,7 +189,7 @@ def test_cron_on_two_machines_queues_one_job(cluster: CuteCluster) -> None:
 
 
 def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteCluster) -> None:
-    program, _ = programs("docs/nightly-jobs.md")
+    program, _ = programs("docs/workers.md#Scheduled jobs")
     output, log = Path("output"), cluster.client()
     with started(cluster, program, output), started(cluster, program, output):
         wait_for_offset(cluster, "reporters", "nightly", 1)
@@ -196,17 +201,17 @@ def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteC
 
 
 def test_a_nightly_batch_takes_what_is_new_and_exits(cluster: CuteCluster) -> None:
-    _, program = programs("docs/nightly-jobs.md")
+    _, program = programs("docs/workers.md#Scheduled jobs")
     assert python(cluster, program) == ""
     for order in ("two apples", "a pear"):
         cluster.client().produce("orders", order)
         assert python(cluster, program) == f"booked {order}\n"
 
 
-def test_a_course_is_decided_on_by_query(cluster: CuteCluster) -> None:
-    (program,) = programs("docs/queries.md")
+def test_the_index_and_query_examples_run_as_shown(cluster: CuteCluster) -> None:
+    (program,) = programs("docs/indexes.md")
     assert python(cluster, program) == "ann joined\nbob joined\neve full\n"
-    type_session(cluster, "docs/queries.md")
+    type_session(cluster, "docs/indexes.md")
 
 
 def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
