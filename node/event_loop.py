@@ -18,6 +18,7 @@ import select
 import selectors
 import sys
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import monotonic, thread_time
@@ -137,7 +138,8 @@ def _name_of(callback: object) -> str:
         callback = owner.get_coro()
     name: str = getattr(callback, "__qualname__", type(callback).__qualname__)
     if isinstance(owner, asyncio.Transport):  # all sockets share asyncio's callbacks
-        return f"{name} of {type(owner.get_protocol()).__qualname__}"
+        with suppress(AttributeError, NotImplementedError):  # a closed one may have no protocol
+            return f"{name} of {type(owner.get_protocol()).__qualname__}"
     return name
 
 

@@ -75,6 +75,17 @@ def test_callbacks_of_one_iteration_add_up(runner, clocks, caplog) -> None:
     ]
 
 
+def test_stall_in_a_transport_without_a_protocol_is_reported(runner, clocks, caplog) -> None:
+    class Closed(asyncio.Transport):
+        """Like asyncio's TLS transport after its second `close`: `get_protocol` raises."""
+
+        def close(self) -> None:
+            clocks.compute(0.25)
+
+    assert runner.run(one_iteration(Closed().close)).count == 1
+    assert caplog.messages[0].endswith("Closed.close")
+
+
 def test_waiting_and_work_outside_the_loop_are_not_stalls(runner, clocks, caplog) -> None:
     for _ in range(3):
         clocks.compute(1)
