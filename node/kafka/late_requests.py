@@ -19,10 +19,15 @@ from __future__ import annotations
 from collections import OrderedDict
 from dataclasses import dataclass
 from enum import Enum
+from typing import Final
 
 from ..requests.admission.context import Context
 from .protocol.errors import NOT_LEADER, Refusal
 from .transactions import PRODUCERS_MAX, Holder
+
+_KEEPS_ITS_EPOCH: Final = "kafka-python"
+"""The client that aborts with a batch unanswered and does not ask for a new epoch. Others keep
+their connection for batches: librdkafka's pause before a reconnect would grow with each abort."""
 
 
 class Channel(Enum):
@@ -100,9 +105,11 @@ class LateRequests:
         """Note whether the producer has announced offsets that have no final response yet."""
         self._producer(holder).awaits_offsets = is_due
 
-    def note_abort(self, holder: Holder) -> None:
+    def note_abort(self, holder: Holder, software: str | None) -> None:
         """Refuse the connections on which a part of the aborted transaction may be in flight."""
         producer = self._producer(holder)
+        if software == _KEEPS_ITS_EPOCH:
+            producer.current.pop(Channel.RECORDS, None)
         producer.floors[Channel.RECORDS] = producer.floors[Channel.OFFSETS] = self._opened
         if producer.awaits_offsets:
             producer.awaits_offsets = False

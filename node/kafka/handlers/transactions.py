@@ -215,7 +215,7 @@ async def end_transaction(call: Call) -> Values:
         if call.fields["commits"]:
             await transactions.commit(holder, call.timeout_s)
         else:
-            call.broker.late_requests.note_abort(holder)
+            call.broker.late_requests.note_abort(holder, call.software)
             await transactions.abort(holder, call.timeout_s)
     except Exception as error:
         return {"error": _number_of(call, error)}

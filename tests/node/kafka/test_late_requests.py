@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing
 from typing import Any
 
 import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
+from kafka import KafkaProducer
 
 from cute_logger.node.kafka import late_requests
 from support.kafka import KafkaEnd, batch, kafka, of, one
@@ -143,6 +144,40 @@ async def test_late_batch_of_an_aborted_transaction_is_not_committed(any_node, c
     assert await till.send(await connect(any_node), int(is_shared), b"next") == 0
     assert await till.end(main) == 0
     assert await values(any_node) == ["next"]
+
+
+@pytest.mark.parametrize("software", ["kafka-python", "librdkafka"])
+async def test_abort_without_a_new_epoch_abandons_the_batches_connection(node, connect, software):
+    await node.create("orders")
+    records, main = await connect(node), await connect(node)
+    await main.ask("ApiVersions", software=software, software_version="3")
+    till = await Till.register(main)
+    assert [await till.begin(main), await till.send(records, 0, b"aborted")] == [0, 0]
+    assert [await till.end(main, commits=False), await till.begin(main)] == [0, 0]
+
+    if software == "kafka-python":  # librdkafka would have a new epoch if a batch were unanswered
+        assert await till.send(records, 1, b"late") == NOT_LEADER
+        records = await connect(node)
+
+    assert [await till.send(records, 1, b"next"), await till.end(main)] == [0, 0]
+    assert await values(node) == ["next"]
+
+
+async def test_kafka_python_goes_on_after_an_abort(node):
+    await node.create("orders")
+
+    def run() -> None:
+        at = "{}:{}".format(*node.config.http)
+        with closing(KafkaProducer(bootstrap_servers=at, transactional_id="till")) as producer:
+            producer.init_transactions()
+            for value in (b"aborted", b"a", b"aborted", b"b"):
+                producer.begin_transaction()
+                producer.send("orders", value).get(60)
+                is_aborted = value == b"aborted"
+                (producer.abort_transaction if is_aborted else producer.commit_transaction)()
+
+    await asyncio.to_thread(run)
+    assert await values(node) == ["a", "b"]
 
 
 async def test_late_duplicate_batch_does_not_fail_the_next_transaction(any_node, connect):
