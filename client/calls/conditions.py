@@ -26,8 +26,7 @@ class Conditions(NamedTuple):
         """Return the conditions in the form that nodes before 0.4.0 accept."""
         if self.stream_id is None:
             return self
-        shape = json.loads(self.packed or "{}")
-        del shape["stream_id"]
+        shape = json.loads(self.packed or "{}", object_hook=_without_id)
         return Conditions(self.if_offset, json.dumps(shape))
 
     @property
@@ -56,12 +55,7 @@ def conditions_of(if_offset: int | None, only_if: object) -> Conditions:
     listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
     if not listed:
         raise ValueError("only_if: at least one condition is wanted")
-    shapes: dict[str, list[object]] = {}
-    for kind, shape in map(_shape_of, listed):
-        shapes.setdefault(kind, []).append(shape)
-    # A single condition is sent without a list, the only form that older nodes know.
-    packed: dict[str, object]
-    packed = {kind: of_kind if of_kind[1:] else of_kind[0] for kind, of_kind in shapes.items()}
+    shaped = [*map(_shape_of, listed)]
     ids = {
         checked_key(each.stream_id, "stream_id") for each in listed if each.stream_id is not None
     }
@@ -69,9 +63,23 @@ def conditions_of(if_offset: int | None, only_if: object) -> Conditions:
         detail = f"the conditions are about different streams: {', '.join(sorted(ids))}"
         raise ConditionFailed(detail, facts={"actual": -1})
     stream_id = ids.pop() if ids else None
-    if stream_id is not None:
+    # An id for the whole list would limit its other conditions to one partition.
+    is_common = all(each.stream_id is not None for each in listed)
+    shapes: dict[str, list[object]] = {}
+    for each, (kind, shape) in zip(listed, shaped, strict=True):
+        if each.stream_id is not None and not is_common:
+            shape["stream_id"] = stream_id
+        shapes.setdefault(kind, []).append(shape)
+    # A single condition is sent without a list, the only form that older nodes know.
+    packed: dict[str, object]
+    packed = {kind: of_kind if of_kind[1:] else of_kind[0] for kind, of_kind in shapes.items()}
+    if is_common:
         packed["stream_id"] = stream_id
     return Conditions(if_offset, json.dumps(packed), stream_id)
+
+
+def _without_id(shape: dict[str, object]) -> dict[str, object]:
+    return {field: value for field, value in shape.items() if field != "stream_id"}
 
 
 def _shape_of(condition: object) -> tuple[str, dict[str, object]]:

@@ -7,6 +7,7 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator
 
+import msgspec
 import pytest
 
 from cute_logger.client import (
@@ -61,7 +62,7 @@ async def check_refused(log: AsyncClient, only_if, **facts: object) -> None:
 @pytest.mark.parametrize("knows_ids", [True, False], ids=["current", "leader_before_0.4.0"])
 async def test_condition_from_a_read_fails_on_a_new_stream(log, monkeypatch, knows_ids) -> None:
     def without_ids(condition, parse=parsing.records_excluded):
-        if condition.stream_id:
+        if b"stream_id" in msgspec.json.encode(condition):
             raise invalid("if", "Object contains unknown field `stream_id`")
         return parse(condition)
 
@@ -72,7 +73,7 @@ async def test_condition_from_a_read_fails_on_a_new_stream(log, monkeypatch, kno
     seen = await log.query("s", {"by-key": "k"})
     old = seen.condition.stream_id
     await log.produce("s", "c", only_if=seen.condition)
-    await log.transact([TxAppend("s", "d", only_if=seen.condition)])
+    await log.transact([TxAppend("s", "d", only_if=[seen.condition, Unchanged("k", -1)])])
     await log.delete_stream("s")
     await create(log, *"vwxyz")
     new = (await log.stream("s")).id
@@ -95,6 +96,9 @@ async def test_stream_id_guards_the_next_offset_over_http(node) -> None:
     await node.call("POST", "/v1/streams/s/trim", status=200, json={"before": 1})
     problem = await node.refused("POST", path, "condition_failed", json=sent(ids[0]))
     assert (problem["actual"], problem["id"]) == (-1, ids[1])
+    for outer, inner in ids, ids[::-1]:
+        both = {"stream_id": outer, "unchanged": {"key": "k", "since": 0, "stream_id": inner}}
+        await node.refused("POST", path, "condition_failed", json=sent(outer) | {"if": both})
     await node.call("POST", path, status=200, json=sent(ids[1]))
 
 
@@ -124,6 +128,18 @@ async def test_partition_name_offset_or_id_limit_a_condition_to_one_partition(lo
     seen = await log.query("s", {"by-key": "k"})
     await log.produce("s", "v", key="k", only_if=seen.condition)
     await log.produce("s", "v", key="k", only_if=Unchanged("k", 0))
+
+
+async def test_id_of_one_condition_does_not_limit_another_to_one_partition(log) -> None:
+    await create(log, partitions=3)
+    await log.produce("s@2", "v", key="k")
+    seen = await log.query("s", {"by-key": "k"})
+    for condition in KINDS:
+        await check_refused(log, [seen.condition, condition], actual=0, stream="s@2")
+    await log.produce("s", "v", only_if=[seen.condition, Unchanged("new", -1)])
+    await log.delete_stream("s")
+    await create(log)
+    await check_refused(log, [seen.condition, Unchanged("new", -1)], actual=-1)
 
 
 async def test_partition_added_while_the_append_is_in_flight_is_checked(node, log) -> None:

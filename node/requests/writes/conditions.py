@@ -19,6 +19,7 @@ from ..terms import Items, check_size, items_of
 
 After: TypeAlias = Annotated[int, Meta(ge=-1, le=INTEGER_MAX)]
 """An offset after which no matching record may exist; -1: none at all."""
+StreamId: TypeAlias = Annotated[str, Meta(min_length=1, max_length=256)]
 
 
 class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
@@ -28,6 +29,8 @@ class Unchanged(msgspec.Struct, forbid_unknown_fields=True):
     """Offset after which the key must not occur; -1: it must not occur at all."""
     key: str | UnsetType = UNSET
     key_b64: str | UnsetType = UNSET
+    stream_id: StreamId | UnsetType = UNSET
+    """The `id` that the stream must have, for this condition alone."""
 
 
 class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
@@ -44,6 +47,8 @@ class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
     on a `value:` index unless `type` is `text`."""
     type: TermType | UnsetType = UNSET
     """Type of `eq`, as in a search; by default `auto`."""
+    stream_id: StreamId | UnsetType = UNSET
+    """The `id` that the stream must have, for this condition alone."""
 
 
 CONDITIONS_MAX: Final = 100
@@ -61,7 +66,7 @@ class Condition(msgspec.Struct, forbid_unknown_fields=True):
     """One or more keys that must have no new record."""
     no_match: NoMatch | Several[NoMatch] | UnsetType = UNSET
     """One or more queries, or values of a secondary index, that no new record may match."""
-    stream_id: Annotated[str, Meta(min_length=1, max_length=256)] | UnsetType = UNSET
+    stream_id: StreamId | UnsetType = UNSET
     """The `id` that the stream must have, from the read or receipt that gave the offsets."""
 
 
@@ -99,24 +104,24 @@ def _condition_of(text: str) -> Condition:
 
 def records_excluded(condition: Condition) -> Iterator[NoRecord]:
     """Yield the records that must not exist. Raises Problem."""
-    if condition.stream_id is UNSET:
-        if condition.offset is condition.unchanged is condition.no_match is UNSET:
-            raise invalid("if", "expected offset, unchanged, no_match or stream_id")
-        yield from _records_excluded(condition)
-        return
-    for each in [*_records_excluded(condition)] or [NoRecord([], -1, is_query=False)]:
-        yield replace(each, stream_id=condition.stream_id)
-
-
-def _records_excluded(condition: Condition) -> Iterator[NoRecord]:
-    for unchanged in _listed(condition.unchanged):
-        if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
-            raise invalid("if.unchanged.key", "this field is needed")
-        key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
-        yield NoRecord.with_value(key or b"", unchanged.since)
+    given: list[Unchanged | NoMatch] = [*_listed(condition.unchanged), *_listed(condition.no_match)]
+    if not given and condition.offset is condition.stream_id is UNSET:
+        raise invalid("if", "expected offset, unchanged, no_match or stream_id")
     if isinstance(condition.no_match, list):
         check_size((each.any for each in condition.no_match if each.any), "if.no_match")
-    yield from map(_no_record, _listed(condition.no_match))
+    if condition.stream_id and all(each.stream_id for each in given):  # none of them inherits it
+        yield NoRecord([], -1, is_query=False, stream_id=condition.stream_id)
+    for each in given:
+        excluded = _no_key(each) if isinstance(each, Unchanged) else _no_record(each)
+        stream_id = each.stream_id or condition.stream_id
+        yield replace(excluded, stream_id=stream_id) if stream_id else excluded
+
+
+def _no_key(unchanged: Unchanged) -> NoRecord:
+    if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
+        raise invalid("if.unchanged.key", "this field is needed")
+    key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
+    return NoRecord.with_value(key or b"", unchanged.since)
 
 
 def _no_record(no_match: NoMatch) -> NoRecord:
