@@ -72,6 +72,9 @@ class Terms:
             None if term is None else parsed(term, asked.type, source)
             for term in (asked.eq, asked.ge, asked.lt)
         )
+        bounds = [each for each in (self._ge, self._lt) if each is not None]
+        self._ranks = _ranks_like(bounds[0]) if len(bounds) == 1 else range(NULL, TEXT + 1)
+        """The ranks that a range covers: with one bound, those of that bound's type."""
 
     def types(self) -> dict[str, str]:
         """Return what each of `eq`, `ge` and `lt` was taken for."""
@@ -84,9 +87,9 @@ class Terms:
         if self._prefix is not None:
             low = bytes([TEXT]) + escaped(self._prefix)
             return low, _behind(low)
-        low = encode(self._ge) if self._ge is not None else bytes([_rank(self._lt)])
+        low = encode(self._ge) if self._ge is not None else bytes([self._ranks.start])
         if self._lt is None:
-            return low, bytes([_rank(self._ge) + 1])
+            return low, bytes([self._ranks.stop])
         high = encode(self._lt)
         return low, high + _LAST if is_cut(self._lt) else high
 
@@ -99,8 +102,7 @@ class Terms:
             return value == self.eq
         if self._prefix is not None:
             return value.rank == TEXT and value.exact.startswith(self._prefix)
-        is_open = self._ge is None or self._lt is None
-        if is_open and value.rank != _rank(self._ge if self._lt is None else self._lt):
+        if value.rank not in self._ranks:
             return False
         return (self._ge is None or value >= self._ge) and (self._lt is None or value < self._lt)
 
@@ -131,9 +133,10 @@ def _check(asked: Asked) -> None:
         raise BadSearch(f"{field}: eq, prefix, and ge with lt exclude each other", field=field)
 
 
-def _rank(value: Value | None) -> int:
-    assert value is not None
-    return value.rank
+def _ranks_like(value: Value) -> range:
+    """Return the ranks of the values that have the type of `value`."""
+    rank = value.rank
+    return range(FALSE, TRUE + 1) if rank in (FALSE, TRUE) else range(rank, rank + 1)
 
 
 def _behind(low: bytes) -> bytes:

@@ -213,3 +213,19 @@ def test_bounds_and_prefixes_are_exact_around_the_cut(
             found = node.find("i", Asked(**terms))
             assert sorted(found) == [at for at, key in enumerate(keys * 3) if holds(key)], terms
             assert node.find("i", Asked(**terms, is_descending=True)) == found[::-1]
+
+
+@pytest.mark.parametrize("turns", [0, 20])
+def test_open_range_on_booleans_covers_both(node: Metered, turns: int) -> None:
+    node.define("i", "btree", "value:")
+    node.append(*[Record(each) for each in (b"true", b"null", b"false", b"0", b'""')])
+    node.turn(turns)
+    for bound, offsets in (
+        ({"ge": b"false"}, [2, 0]),
+        ({"ge": b"true"}, [0]),
+        ({"lt": b"true"}, [2]),
+        ({"lt": b"false"}, []),
+        ({"ge": b"null"}, [1]),
+    ):
+        assert node.pages(Asked(**bound)) == offsets
+        assert node.pages(Asked(**bound, is_descending=True)) == offsets[::-1]
