@@ -51,11 +51,14 @@ class Leftovers:
     def _remove(self) -> dict[str, str]:
         """Remove the leftovers, and return the copies that remain. Blocks."""
         files, folder = self._files, self._folder
-        Staging(files, folder).discard()
-        for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
-            if self._stream_files.log(int(name)) is None:
-                files.remove_folder(f"{folder.streams_folder}/{name}")
         remaining = {}
+        try:
+            Staging(files, folder).discard()
+            for name in filter(str.isdecimal, files.listdir(folder.streams_folder)):
+                if self._stream_files.log(int(name)) is None:
+                    files.remove_folder(f"{folder.streams_folder}/{name}")
+        except OSError as error:  # such as a file that another program has put there
+            remaining[folder.streams_folder] = f"cannot remove its leftovers: {error}"
         for name in files.listdir(folder.path):
             path = f"{folder.path}/{name}"
             if name.endswith(ASIDE_SUFFIX) and folder.is_repairing:

@@ -121,3 +121,18 @@ async def test_abandoned_snapshot_is_removed_a_day_after_the_last_fetch(
     await cluster.stop()
     await cluster.start()
     assert await cluster.values("n1") == [b"kept", b"later"]
+
+
+async def test_stray_file_among_the_streams_does_not_stop_the_node(
+    make_cluster: MakeCluster,
+) -> None:
+    cluster, copy = await recovered(make_cluster)
+    await cluster.start()
+    node = await cluster.leader()
+    stray = cluster.folder_of("n1") / "streams" / ".DS_Store"
+    stray.touch()
+    node._engine.background.leftovers.poll(leftovers.clock.now() + 86_400, is_fetching=False)
+    await until(lambda: node.failed.done() or findings_of(node), "the attempt")
+    assert not node.failed.done()
+    assert str(stray) in findings_of(node)[0]
+    assert not copy.exists()
