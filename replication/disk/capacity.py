@@ -67,8 +67,9 @@ class Capacity:
             self._jobs.run(WorkerThread.STREAMS, self._look, partial(self._seen, spent))
 
     def _look(self) -> tuple[int, int, int]:
-        ballast_bytes = self._ballast.refill(self.reserve_bytes) if self._ballast is not None else 0
-        free_bytes = self._files.free_bytes(self._path) - self._deferred_bytes()
+        ballast, deferred = self._ballast, self._deferred_bytes()
+        ballast_bytes = ballast.refill(self.reserve_bytes, deferred) if ballast is not None else 0
+        free_bytes = self._files.free_bytes(self._path) - deferred
         return free_bytes, ballast_bytes, self._files.disk_bytes(self._path)
 
     def _seen(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:

@@ -53,8 +53,8 @@ class StreamFiles:
 
     @property
     def deferred_bytes(self) -> int:
-        """The size of the written batches that take no room on the disk yet."""
-        return self._files.deferred_bytes
+        """The room on the disk that written batches have yet to take."""
+        return self._files.deferred_room_bytes
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
         """Open the logs as far as the checkpoint knows them durable; a short file opens for repair.

@@ -53,16 +53,18 @@ class BallastFiles(FileSystemWrapper):
     def rename(self, source: str, target: str) -> None:
         self._with_name(partial(self._files.rename, source, target))
 
-    def refill(self, reserve_bytes: int) -> int:
+    def refill(self, reserve_bytes: int, deferred_bytes: int) -> int:
         """Grow the ballast, as far as that leaves as much space free; return its size.
 
-        The folder must be locked.
+        It also holds room for `deferred_bytes`, which the next checkpoint has to write before it
+        can free anything. The folder must be locked.
         """
         files, wanted = self._files, BYTES_MIN
         free = files.free_bytes(self._folder)
         if reserve_bytes < free < reserve_bytes + NEAR_BYTES:  # a short disk has nothing to spare
             wanted = max(wanted, min(reserve_bytes // RESERVE_SHARE, BYTES_MAX))
-        wanted += _size(checkpoint.path_in(self._folder)) // STEP_BYTES * STEP_BYTES
+        checkpoint_bytes = _size(checkpoint.path_in(self._folder)) + deferred_bytes
+        wanted += checkpoint_bytes // STEP_BYTES * STEP_BYTES
         with self._lock, suppress(OSError):  # the node works without it
             size = _size(self._path)
             end = min(wanted, size + free - wanted)

@@ -21,6 +21,8 @@ DEFERRED_BYTES_MAX = 32 * 1024 * 1024
 """Deferred appends of all stores. Beyond it, an append syncs another store to take its place."""
 STORE_DEFERRED_BYTES_MAX = 256 * 1024
 """Deferred appends of one store."""
+_BLOCK_SLACK_BYTES = 2 * 4096
+"""Room that a store's deferred appends may take beyond their size, with its index."""
 
 
 class StorePool(FileSystemWrapper):
@@ -34,11 +36,18 @@ class StorePool(FileSystemWrapper):
         super().__init__(files)
         self.deferred_bytes = 0
         """The size of all appends that are only in memory."""
+        self.deferred_stores = 0
+        """The number of stores that have such appends."""
         self._open_max = open_max
         self._synced: OrderedDict[_PooledFile, File] = OrderedDict()
         """Descriptors that may be closed, least recently used first."""
         self._unsynced: OrderedDict[_PooledFile, File] = OrderedDict()
         """Descriptors with unsynced writes, least recently written first."""
+
+    @property
+    def deferred_room_bytes(self) -> int:
+        """The room that the deferred appends will take on the disk."""
+        return self.deferred_bytes + self.deferred_stores * _BLOCK_SLACK_BYTES
 
     def open(self, path: str, *, create: bool = False) -> File:
         if not path.endswith(STORE_SUFFIX):
@@ -118,6 +127,7 @@ class _PooledFile:
             and len(self._deferred) + length <= STORE_DEFERRED_BYTES_MAX
             and pool.deferred_bytes + length <= DEFERRED_BYTES_MAX
         ):
+            pool.deferred_stores += bool(length) and not self._deferred
             for buffer in buffers:
                 self._deferred += buffer
             pool.deferred_bytes += length
@@ -157,4 +167,5 @@ class _PooledFile:
 
     def _drop_deferred(self) -> None:
         self._pool.deferred_bytes -= len(self._deferred)
+        self._pool.deferred_stores -= bool(self._deferred)
         self._deferred = bytearray()

@@ -16,6 +16,7 @@ from cute_logger.replication.compaction import compactor
 from cute_logger.replication.config import Limits
 from cute_logger.replication.disk import capacity
 from cute_logger.replication.errors import DiskFull
+from cute_logger.replication.runtime import clock, descriptors
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
 from support.replicas import PATIENT, Cluster, append_of, until
@@ -158,6 +159,29 @@ async def test_disks_that_fill_during_appends_lose_nothing(cluster: Cluster) -> 
     await producers
     for name in cluster.running:
         assert dict(enumerate(await cluster.values(name))) == acknowledged
+
+
+async def test_deferred_appends_of_many_streams_have_room_on_a_full_disk(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(descriptors, "STORES_MAX", 2)
+    monkeypatch.setattr(LIMITS, "checkpoint_bytes", 64 * MiB)
+    await cluster.stop()
+    await cluster.start()
+    await load(cluster, "s", 4)
+    leader, body = await cluster.leader(), encode_records([Record(bytes(200_000))])
+    for name in map(str, range(30)):
+        await leader.writes.create_stream(name, {}, timeout_s=60)
+        await leader.writes.append(Append(name, body, 1, 200_000), timeout_s=60)
+    await load(cluster, "s", 0)
+    disks = [node._engine.background.capacity for node in cluster.running.values()]
+    later = clock.now() + 0.2
+    await until(lambda: all(each._look_at > later for each in disks), "a look at the disks")
+
+    fill(cluster)
+    await refuses_appends(cluster)
+    await leader.writes.delete_stream("s", timeout_s=60)
+    await frees(cluster, 2 * MiB)
 
 
 async def test_compaction_without_room_waits(

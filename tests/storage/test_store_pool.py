@@ -91,7 +91,7 @@ def test_pooled_files_behave_like_plain_ones(seed: int, monkeypatch: pytest.Monk
     assert (files.open_most, files.closed_unsynced) == (4, 0)
     for store in stores.values():
         store.close()
-    assert (files.open_now, pool.deferred_bytes) == (0, 0)
+    assert (files.open_now, pool.deferred_room_bytes) == (0, 0)
 
 
 def test_many_active_stores_cost_one_fsync_each_per_checkpoint() -> None:
