@@ -116,6 +116,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         timestamp: int | str | datetime | None = None,
         if_offset: int | None = None,
         only_if: Condition | Sequence[Condition] | None = None,
+        stream_id: str | None = None,
         idempotency_key: str | None = None,
         compression: str | None = None,
         create: bool = False,
@@ -129,12 +130,16 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         first receipt. `compression` (`zstd` or `lz4`) compresses the batch before it is sent, if
         that makes it smaller. `create` creates a missing stream, with the default settings. Raises
         ConditionFailed, with `actual`, if a condition does not hold.
+
+        Offsets repeat in a stream that was restored or created again. Pass the `stream_id` of the
+        page or receipt that gave `if_offset`, and the append fails on any other stream. On a topic
+        with partitions, it limits all of the append's conditions to that partition.
         """
         name = checked_stream(stream)
         records = records_of(value, key=key, headers=headers, timestamp=timestamp)
         if only_if is not None:
             only_if = await self._worded(name, only_if, timeout)
-        conditions = conditions_of(if_offset, only_if)
+        conditions = conditions_of(if_offset, only_if, stream_id)
         checked_compression(compression)
         if idempotency_key is not None:
             checked_key(idempotency_key)

@@ -178,6 +178,12 @@ def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
     for name, text in headers.items():
         if not isinstance(name, str) or not isinstance(text, str):
             raise TypeError(f"headers: names and values are str, not {name!r}: {text!r}")
+        if not (name.isascii() and text.isascii()):
+            try:
+                (name + text).encode()
+            except UnicodeEncodeError:
+                detail = f"{name!r:.100}: {text!r:.100} contains a lone surrogate"
+                raise ValueError(f"headers: {detail}, which UTF-8 cannot encode") from None
     # Convert subclasses to plain str: the packer refuses them.
     checked = {str.__str__(name): str.__str__(text) for name, text in headers.items()}
     if not is_copy and (name := due_header(checked)) is not None:

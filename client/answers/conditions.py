@@ -17,7 +17,11 @@ or with a list of values of which one is enough. An item without terms matches e
 
 @dataclass(frozen=True, slots=True)
 class Unchanged:
-    """A condition of an append: `key` has no record after offset `since`; with -1, none at all."""
+    """A condition of an append: `key` has no record after offset `since`; with -1, none at all.
+
+    On a topic with partitions, -1 covers all of them only in an append to the topic's own name
+    without a `stream_id`. Any other condition covers only the partition that is appended to.
+    """
 
     key: bytes | str
     since: int
@@ -32,6 +36,9 @@ class NoMatch:
 
     As in a search, a str matches text and an int matches a number. On a `value:` index a str that
     is a JSON string, such as '"ann"', loses its quotes: pass `json.dumps(text)` for users' input.
+
+    On a topic with partitions, -1 covers all of them only in an append to the topic's own name
+    without a `stream_id`. Any other condition covers only the partition that is appended to.
     """
 
     index: str
@@ -48,7 +55,7 @@ class NoMatch:
 
         An item is a list of terms that all have to be met, such as `[("type", ["Joined", "Left"]),
         ("tag", "course:1")]`: the name of a secondary index, and a value or a list of which one is
-        enough. A str is exactly that text.
+        enough. A str is exactly that text. On a topic, it covers partitions as `NoMatch` does.
         """
         return NoMatchAny(items, after, stream_id)
 

@@ -109,6 +109,8 @@ class TxAppend:
     """A condition: the stream's next offset, after the transaction's earlier appends."""
     only_if: Condition | Sequence[Condition] | None = None
     """An `Unchanged` or `NoMatch` condition, or several that must all hold."""
+    stream_id: str | None = None
+    """A condition: the stream's id, from the page or receipt that gave `if_offset`."""
 
 
 @dataclass(frozen=True, slots=True)

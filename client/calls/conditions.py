@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from ..answers.conditions import NoMatch, NoMatchAny, Unchanged
 from ..arguments import checked_count, checked_index, checked_key
 from ..errors import ConditionFailed
+from ..record import utf8
 from .query_items import packed_items
 from .terms import is_mistakable, text_of
 
@@ -27,7 +28,7 @@ class Conditions(NamedTuple):
         if self.stream_id is None:
             return self
         shape = json.loads(self.packed or "{}", object_hook=_without_id)
-        return Conditions(self.if_offset, json.dumps(shape))
+        return Conditions(self.if_offset, json.dumps(shape) if shape else None)
 
     @property
     def settled_by(self) -> int | None:
@@ -44,27 +45,29 @@ class Conditions(NamedTuple):
 NO_CONDITIONS = Conditions(None, None)
 
 
-def conditions_of(if_offset: int | None, only_if: object) -> Conditions:
+def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
     """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they are about
     different streams, which cannot all hold.
     """
     if if_offset is not None:
         checked_count("if_offset", if_offset)
     if only_if is None:
-        return Conditions(if_offset, None)
+        if stream_id is None:
+            return Conditions(if_offset, None)
+        alone = {"stream_id": checked_key(stream_id, "stream_id")}
+        return Conditions(if_offset, json.dumps(alone), stream_id)
     listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
     if not listed:
         raise ValueError("only_if: at least one condition is wanted")
     shaped = [*map(_shape_of, listed)]
-    ids = {
-        checked_key(each.stream_id, "stream_id") for each in listed if each.stream_id is not None
-    }
+    given = [stream_id, *(each.stream_id for each in listed)]
+    ids = {checked_key(each, "stream_id") for each in given if each is not None}
     if len(ids) > 1:
         detail = f"the conditions are about different streams: {', '.join(sorted(ids))}"
         raise ConditionFailed(detail, facts={"actual": -1})
-    stream_id = ids.pop() if ids else None
     # An id for the whole list would limit its other conditions to one partition.
-    is_common = all(each.stream_id is not None for each in listed)
+    is_common = stream_id is not None or all(each.stream_id is not None for each in listed)
+    stream_id = ids.pop() if ids else None
     shapes: dict[str, list[object]] = {}
     for each, (kind, shape) in zip(listed, shaped, strict=True):
         if each.stream_id is not None and not is_common:
@@ -87,14 +90,22 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
         key = condition.key
         if not isinstance(key, bytes | str):
             raise TypeError(f"key: bytes or str are wanted, not {type(key).__name__}")
-        raw = key.encode() if isinstance(key, str) else key
+        raw = utf8("key", key) if isinstance(key, str) else key
         key_b64 = base64.b64encode(raw).decode()
         return "unchanged", {"key_b64": key_b64, "since": checked_after(condition.since)}
     if isinstance(condition, NoMatch):
         if not isinstance(condition.eq, str | int | float):
             raise TypeError(f"eq: a str or a number is wanted, not {type(condition.eq).__name__}")
         name, after = checked_index(condition.index), checked_after(condition.after)
-        shape = {"index": name, "eq": text_of("eq", condition.eq), "after": after}
+        eq = text_of("eq", condition.eq)
+        if isinstance(eq, bytes):  # it has a surrogate, and only a query's terms can be bytes
+            if eq.strip().startswith(b'"') and eq.strip().endswith(b'"'):
+                raise ValueError(
+                    "eq: a text in quotes cannot contain a surrogate; pass json.dumps(text),"
+                    " or use NoMatch.any"
+                )
+            return "no_match", {"any": packed_items([{name: eq}]), "after": after}
+        shape = {"index": name, "eq": eq, "after": after}
         return "no_match", shape | ({"type": "text"} if is_mistakable(condition.eq) else {})
     if isinstance(condition, NoMatchAny):
         after = checked_after(condition.after)

@@ -206,7 +206,9 @@ class GroupCalls(TermCalls):
             else replace(append, only_if=await self._worded(append.stream, append.only_if, timeout))
             for append in appends
         ]
-        conditions = [conditions_of(append.if_offset, append.only_if) for append in appends]
+        conditions = [
+            conditions_of(each.if_offset, each.only_if, each.stream_id) for each in appends
+        ]
         attempts = self._attempts(timeout)
         attempts.cluster = _cluster_of(*(commit.lease for commit in commits))
 
@@ -348,5 +350,5 @@ def _settled(
         return settled(refusal, unanswered=unanswered, if_offset=part.offset)
     settled_by = None
     if part is not None:
-        settled_by = conditions_of(part.if_offset, part.only_if).settled_by
+        settled_by = conditions_of(part.if_offset, part.only_if, part.stream_id).settled_by
     return settled(refusal, unanswered=unanswered, if_offset=settled_by)

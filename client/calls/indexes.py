@@ -218,6 +218,9 @@ class IndexCalls(TermCalls):
         Records come by offset, with `order` "desc" the newest first. `session_token` is what other
         reads call `after`. For more records than memory holds, use `query_pages`.
 
+        On a topic with partitions, the query and its `condition` cover one partition, even if the
+        result is empty. `NoMatch.any(*items)` in an append to the topic's own name covers all.
+
         Raises UnknownStream, UnknownIndex, InvalidRequest; OffsetTrimmed if records after `after`
         are gone.
         """

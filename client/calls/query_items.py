@@ -20,6 +20,17 @@ def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
     return [[_packed_term(*term) for term in _terms_of(item)] for item in items]
 
 
+def sendable(text: str) -> str | bytes:
+    """Return a term as it is; one with surrogates as the bytes that an index has for it in JSON."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        # JSON reads two surrogates that make a pair as one character.
+        paired = text.encode("utf-16", "surrogatepass").decode("utf-16", "surrogatepass")
+        return paired.encode(errors="surrogatepass")
+    return text
+
+
 def _holds_items(given: Sequence[object]) -> bool:
     return bool(given) and not any(isinstance(each, str) or _is_term(each) for each in given)
 
@@ -48,16 +59,15 @@ def _packed_term(index: object, values: object) -> dict[str, object]:
 
 
 def _packed_value(name: str, value: object) -> object:
+    if isinstance(value, str):
+        value = sendable(str.__str__(value))  # exactly a str, also of an enum
     if isinstance(value, bytes):
         try:
             return value.decode()
         except UnicodeDecodeError:
             return {"b64": base64.b64encode(value).decode()}
-    if value is None or isinstance(value, bool):
+    if value is None or isinstance(value, bool | str):
         return value
-    if isinstance(value, str):
-        value.encode()  # raises a ValueError for half a character
-        return str.__str__(value)  # exactly a str, also of an enum
     if isinstance(value, int) and -(2**63) <= value < 2**64:
         return int(value)
     if isinstance(value, float) and math.isfinite(value):

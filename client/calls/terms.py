@@ -25,6 +25,7 @@ from ..protocol import wire
 from ..transport.call import Call
 from ..transport.retry import Attempts
 from .base import Calls
+from .query_items import sendable
 
 Term: TypeAlias = bytes | str | float | bool
 """A search term. A str or bytes is text; on a `value:` index '"5"', in quotes, is the text 5 too.
@@ -120,8 +121,10 @@ def index_path(stream: str, name: str) -> str:
 
 
 def text_of(name: str, term: object) -> bytes | str | None:
-    if term is None or isinstance(term, bytes | str):
+    if term is None or isinstance(term, bytes | TypedTerm):
         return term
+    if isinstance(term, str):
+        return sendable(term)
     if isinstance(term, bool | int | float):
         if not math.isfinite(term):
             raise ValueError(f"{name}: a finite number is wanted, not {term}")

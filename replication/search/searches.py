@@ -311,7 +311,10 @@ def check_kept(stream: Stream, offset: int) -> None:
     """Raise OffsetTrimmed if records from `offset` on are gone, so that none can be ruled out."""
     if offset < stream.log_start_offset:
         raise OffsetTrimmed(
-            f"whether there was such a record from offset {offset} on is not known any more",
+            f"cannot check stream {stream.name} from offset {offset}: a trim or retention removed"
+            f" its records before offset {stream.log_start_offset}. To check only the remaining"
+            f" records, use {stream.log_start_offset - 1} or later as `after` or `since`; to check"
+            " all records, use a stream that is never trimmed",
             log_start_offset=stream.log_start_offset,
             high_watermark=stream.next_offset,
         )

@@ -7,7 +7,14 @@ from contextlib import aclosing
 
 import pytest
 
-from cute_logger.client import AsyncClient, TxCommit, UnknownStream
+from cute_logger.client import (
+    AsyncClient,
+    ConditionFailed,
+    TxAppend,
+    TxCommit,
+    Unchanged,
+    UnknownStream,
+)
 
 STREAM = "/v1/streams/orders"
 RECORDS = f"{STREAM}/records"
@@ -169,3 +176,21 @@ async def test_a_browser_does_not_come_back_to_the_middle_of_another_stream(orde
         rest = await response.content.read()
     assert b"\nid:\nevent: error\ndata: " in rest
     assert b"stream_replaced" in rest
+
+
+async def test_an_expected_offset_belongs_to_the_stream_it_was_read_from(orders, log) -> None:
+    before, after = await make_again(orders)
+    with pytest.raises(ConditionFailed) as refused:
+        await log.produce("orders", "x", if_offset=8, stream_id=before)
+    assert refused.value.facts["id"] == after
+    with pytest.raises(ConditionFailed):
+        await log.transact([TxAppend("orders", "x", if_offset=8, stream_id=before)])
+    with pytest.raises(ConditionFailed):
+        await log.produce("orders", "x", stream_id=before)
+    with pytest.raises(ConditionFailed):
+        await log.produce("orders", "x", only_if=Unchanged("k", 7, before), stream_id=after)
+    with pytest.raises(ConditionFailed):
+        await log.produce("orders", "x", if_offset=7, stream_id=after)
+    await log.produce("orders", "x", if_offset=8, stream_id=after)
+    await log.transact([TxAppend("orders", "y", if_offset=9, stream_id=after)])
+    assert (await log.produce("orders", "z", stream_id=after)).first_offset == 10
