@@ -235,6 +235,7 @@ class Client:
 
     cluster = _waits_for(AsyncClient.cluster)
     transfer_leadership = _waits_for(AsyncClient.transfer_leadership)
+    bootstrap_cluster = _waits_for(AsyncClient.bootstrap_cluster)
     found_cluster = _waits_for(AsyncClient.found_cluster)
     add_member = _waits_for(AsyncClient.add_member)
     remove_member = _waits_for(AsyncClient.remove_member)

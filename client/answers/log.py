@@ -34,7 +34,7 @@ class LogPage:
     records: list[Record]
     next: int
     """The `after` of the next page; with `order` "desc" its `until`. To resume later, store
-    `place`."""
+    `cursor`."""
     more: bool
     """True if the page ends before its range does, as far as the node has applied that."""
     gaps: list[LogGap]
@@ -60,12 +60,18 @@ class LogPage:
     """For each record the number of its batch within its entry, and its stream's id."""
 
     @property
-    def place(self) -> str:
-        """The text to store with what was made of this page, and to resume upwards with as `after`.
+    def cursor(self) -> str:
+        """The position after this page. Pass it as `after` to resume an ascending read.
 
-        It has `next`, `began`, `within` and `cluster`.
+        Store it together with the results of processing the page. It encodes `next`, `began`,
+        `within` and `cluster`.
         """
         return f"{self.next}/{self.began}/{self.within or ''}/{self.cluster or ''}"
+
+    @property
+    def place(self) -> str:
+        """Alias of `cursor`."""
+        return self.cursor
 
 
 class _Row(msgspec.Struct, array_like=True, gc=False):

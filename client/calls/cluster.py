@@ -14,7 +14,7 @@ from .base import Calls
 class ClusterCalls(Calls):
     """The part of `AsyncClient` that operators use."""
 
-    async def found_cluster(self, without: list[str], *, timeout: float | None = None) -> str:
+    async def bootstrap_cluster(self, without: list[str], *, timeout: float | None = None) -> str:
         """Bootstrap a cluster without the lost nodes `without`; return the first leader's id.
 
         Call it on a node that waits for them. Raises MembershipConflict if one of them is
@@ -25,6 +25,10 @@ class ClusterCalls(Calls):
         path = wire.path_of("v1", "cluster", "found")
         call = Call("POST", path, body=body, writes=True, tells_timeout=True, repeatable=False)
         return await self._caller.call(call, self._attempts(timeout), leader_from)
+
+    async def found_cluster(self, without: list[str], *, timeout: float | None = None) -> str:
+        """Alias of `bootstrap_cluster`."""
+        return await self.bootstrap_cluster(without, timeout=timeout)
 
     async def transfer_leadership(
         self, node: str | None = None, *, timeout: float | None = None

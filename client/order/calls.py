@@ -102,7 +102,7 @@ class LogCalls(GroupCalls):
         that time or later. `order` "desc" yields the newest first. `key` and `headers` filter:
         `{"type": ["Paid", "Sent"]}`. `limit` takes the entries that fit, the first at least.
 
-        Records share their `index` with all others of their entry, so store a page's `place`, and
+        Records share their `index` with all others of their entry, so store a page's `cursor`, and
         pass it as `after`. Unlike a bare index it knows which removals are older than the reader,
         and its cluster. `cluster`, from an earlier page, guards an index against a restored one.
 

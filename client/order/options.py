@@ -16,8 +16,8 @@ from ..protocol.wire import quoted
 
 _LAST_MS = 253_402_300_799_999
 """The last time that a datetime has."""
-_PLACE = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
-"""`LogPage.place`, or an index that a column of texts has kept."""
+_CURSOR = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
+"""A `LogPage.cursor`, or a bare Raft index that was stored as text."""
 
 Streams: TypeAlias = str | Sequence[str]
 """Names and patterns of streams: a list, or one text with commas."""
@@ -73,11 +73,11 @@ class LogOptions:
         return query | _header_parameters({} if self.headers is None else self.headers)
 
     def at(self, after: int | str) -> LogOptions:
-        """Return the options of a read behind a Raft index or a page's `place`."""
+        """Return the options of a read after a Raft index or a page's `cursor`."""
         if not isinstance(after, str):
             return replace(self, after=after)
-        if not (found := _PLACE.fullmatch(after)):
-            raise ValueError(f"after: a Raft index or a page's place is wanted, not {after!r}")
+        if not (found := _CURSOR.fullmatch(after)):
+            raise ValueError(f"after: expected a Raft index or a page's cursor, got {after!r}")
         index, began, within, cluster = found.groups()
         return replace(
             self,

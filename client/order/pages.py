@@ -68,7 +68,7 @@ class LogPages:
             if not options.began:
                 error.add_note(
                     "If this resumes a read from 0, the removal may be older than that read: store"
-                    " a page's `place`, not its `next`."
+                    " a page's `cursor`, not its `next`."
                 )
             raise error
         if gaps:

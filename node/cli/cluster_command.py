@@ -89,20 +89,43 @@ async def _view_at(url: str) -> ClusterInfo | None:
         return await client.view()
 
 
-@cluster.command(epilog="Example: cute cluster found --without n3 --server http://127.0.0.1:8101")
-@click.option("--without", metavar="ID", multiple=True, required=True, help="A node that is lost.")
+_without_option = click.option(
+    "--without", metavar="ID", multiple=True, required=True, help="A lost node; may be repeated."
+)
+
+
+@cluster.command(
+    epilog="Example: cute cluster bootstrap --without n3 --server http://127.0.0.1:8101"
+)
+@_without_option
+@server_option
+@json_option
+@on_loop
+async def bootstrap(without: tuple[str, ...], server: str | None, as_json: bool) -> None:
+    """Bootstrap a new cluster without a listed node that is lost.
+
+    Nodes with empty disks bootstrap automatically, but only when all listed nodes are present,
+    because a missing node may hold the data of an existing cluster. Make sure that it has no data,
+    or is lost for good. Send this command to one of the waiting nodes. If the lost node returns
+    with an empty disk, it joins the cluster.
+
+    `cute cluster found` is an alias.
+    """
+    async with reaching(ClusterCalls, server) as client:
+        leader = await client.bootstrap_cluster(list(without))
+    print_result({"leader": leader}, f"cluster bootstrapped, leader is {leader}", as_json=as_json)
+
+
+@cluster.command(hidden=True, epilog="Example: cute cluster found --without n3")
+@_without_option
 @server_option
 @json_option
 @on_loop
 async def found(without: tuple[str, ...], server: str | None, as_json: bool) -> None:
-    """Found a cluster although a node that is listed is lost.
-
-    Nodes with empty disks found one by themselves once all that are listed are there: the one that
-    is missing may have the data of a cluster. Be sure that it has not, or that it is lost for ever.
-    Ask a node that waits. If the lost one comes back with an empty disk, it joins.
-    """
+    """Alias of `cute cluster bootstrap`."""
     async with reaching(ClusterCalls, server) as client:
-        leader = await client.found_cluster(list(without))
+        leader = await client.bootstrap_cluster(list(without))
+    # Scripts may parse this released line.
     print_result({"leader": leader}, f"the cluster is founded, {leader} leads", as_json=as_json)
 
 

@@ -80,7 +80,7 @@ def troubles(status: ClusterStatus) -> Iterator[Trouble]:
         heard = [node.id for node in status.nodes if node.connected]
         facts: dict[str, object] = {"heard": heard, "waits_for": status.waits_for}
         if status.cluster_id is None:
-            yield Trouble("the cluster waits to be founded", "first-start", facts)
+            yield Trouble("the cluster is waiting to bootstrap", "first-start", facts)
             return
         yield Trouble("nobody leads", "no-leader", facts)
     for node in status.nodes:

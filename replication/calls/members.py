@@ -112,7 +112,7 @@ class Members:
         bootstrap.go_without(frozenset(lost))
         leader = await self._status.wait_leader(timeout_s)
         if leader is None:
-            raise OutcomeUnknown("not founded in time; it goes on by itself")
+            raise OutcomeUnknown("bootstrap timed out; it continues in the background")
         return leader
 
     async def remove(self, node: str, *, timeout_s: float) -> None:

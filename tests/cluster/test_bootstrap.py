@@ -1,4 +1,4 @@
-"""Nodes that cannot found a cluster say for whom they wait, and what to do."""
+"""Nodes that cannot bootstrap a cluster report which nodes are missing, and what to do."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger import Client, MembershipConflict
 from support.command import cute
 from support.processes import ProcessCluster, http
 from support.runbooks import Runbook
@@ -47,9 +48,41 @@ async def test_who_is_missing_is_said_and_can_be_called_lost(waiting: ProcessClu
     await unready(waiting, "n2", "n3")  # whichever of the two answers first is shown
     assert re.search("n[12] waits for n3", await book.do())
 
-    refused = await cute("cluster", "found", "--without", "n2", "--server", waiting.url("n1"))
+    refused = await cute("cluster", "bootstrap", "--without", "n2", "--server", waiting.url("n1"))
     assert (refused.code, "n2 can be reached" in refused.stderr) == (1, True)
     await book.do()
     assert await waiting.leader() in ("n1", "n2")
     waiting.start("n3")
     assert await waiting.leader()
+
+
+@pytest.mark.parametrize(
+    ("command", "output"),
+    [
+        ("bootstrap", "cluster bootstrapped, leader is n[12]\n"),
+        ("found", "the cluster is founded, n[12] leads\n"),
+    ],
+    ids=["bootstrap", "found"],
+)
+async def test_command_and_its_alias_bootstrap_without_a_lost_node(
+    waiting: ProcessCluster, command: str, output: str
+) -> None:
+    await unready(waiting, "n1", "n3")
+    await unready(waiting, "n2", "n3")
+    done = await cute("cluster", command, "--without", "n3", "--server", waiting.url("n1"))
+    assert done.code == 0, done.stderr
+    assert re.fullmatch(output, done.stdout.decode())
+
+
+@pytest.mark.parametrize("method", ["bootstrap_cluster", "found_cluster"])
+async def test_client_method_and_its_alias_bootstrap_without_a_lost_node(
+    waiting: ProcessCluster, method: str
+) -> None:
+    """`Client` runs the method of the same name in `AsyncClient`, so this covers both."""
+    await unready(waiting, "n1", "n3")
+    await unready(waiting, "n2", "n3")
+    with Client(waiting.url("n1")) as log:
+        bootstrap = getattr(log, method)
+        with pytest.raises(MembershipConflict):
+            await asyncio.to_thread(bootstrap, ["n2"])
+        assert await asyncio.to_thread(bootstrap, ["n3"], timeout=60) in ("n1", "n2")

@@ -260,19 +260,20 @@ async def test_a_rebuild_resumes_from_its_place_and_hears_only_of_new_losses(nod
     await log.delete_stream("o-b")
     await log.trim("o-c", 2)
     first = await log.read_log_page("o-*", limit=1)
-    second = await log.read_log_page("o-*", first.place, limit=1)
+    assert first.place == first.cursor  # the released alias
+    second = await log.read_log_page("o-*", first.cursor, limit=1)
     assert (values(first.records + second.records), second.gaps) == (["o-a", "o-a"], [])
     await node.restart()
     async with AsyncClient([node.config.http_url]) as anew:
-        page = await anext(anew.tail_log_pages("o-*", after=first.place))
+        page = await anext(anew.tail_log_pages("o-*", after=first.cursor))
         assert values(page.records) == ["o-a", "o-c", "o-a"]
-        assert values(await anew.read_log("o-*", second.place)) == ["o-c", "o-a"]
+        assert values(await anew.read_log("o-*", second.cursor)) == ["o-c", "o-a"]
         await anew.trim("o-a", 3)
         with pytest.raises(Gap, match="o-a was trimmed") as raised:
-            await anew.read_log("o-*", second.place)
+            await anew.read_log("o-*", second.cursor)
         assert len(raised.value.facts["gaps"]) == 1
         with pytest.raises(SessionLost):
-            await anew.read_log("o-*", first.place.replace(first.cluster, "another"))
+            await anew.read_log("o-*", first.cursor.replace(first.cluster, "another"))
         with pytest.raises(ValueError, match="after"):
             await anew.read_log("o-*", "yesterday")
 
@@ -282,7 +283,7 @@ async def test_a_place_resumes_in_the_middle_of_an_entry(log, monkeypatch):
     await log.transact([TxAppend(name, [name * 100] * 2) for name in NAMES * 3])
     first = await log.read_log_page("o-*")
     assert first.within
-    assert first.records + await log.read_log("o-*", first.place) == await log.read_log("o-*")
+    assert first.records + await log.read_log("o-*", first.cursor) == await log.read_log("o-*")
 
 
 async def test_compaction_leaves_every_record_in_its_place(node, log):

@@ -54,7 +54,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
     [
         (replace(WELL, nodes=[N1, N2, LOST]), "a node is not heard", "peer-down"),
         (ALONE, "nobody leads", "no-leader"),
-        (replace(ALONE, cluster_id=None), "the cluster waits to be founded", "first-start"),
+        (replace(ALONE, cluster_id=None), "the cluster is waiting to bootstrap", "first-start"),
         (
             replace(WELL, nodes=[SHORT, N2, N3]),
             "appends are refused: disks are short",

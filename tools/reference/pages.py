@@ -222,7 +222,8 @@ def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
         for name in command.list_commands(context):
             inner = command.get_command(context, name)
             assert inner is not None
-            yield from _commands(inner, click.Context(inner, info_name=name, parent=context))
+            if not inner.hidden:
+                yield from _commands(inner, click.Context(inner, info_name=name, parent=context))
 
 
 def _missing(what: str) -> str:

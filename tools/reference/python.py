@@ -23,7 +23,7 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
         client.TxCommit,
         client.TxJob,
     ),
-    "Answers": (
+    "Results": (
         client.Receipt,
         client.Page,
         client.LogPage,
@@ -64,6 +64,13 @@ SECTIONS: Final[Mapping[str, tuple[type, ...]]] = {
 }
 MADE_BY_CALLERS: Final = {client.Client, client.LogHandler}
 """Classes whose arguments are not their fields."""
+INTERNAL: Final[Mapping[type, set[str]]] = {
+    client.SyncProducer: {"begin", "offer", "take_over"},
+    client.Consumer: {"fetch", "take"},
+    client.Worker: {"fetch", "take"},
+    testing.CuteCluster: {"clear"},
+}
+"""Methods without an underscore that are meant for the package's own use, and are left out."""
 _GLUE: Final = "\0"
 
 
@@ -82,12 +89,13 @@ def _describe(kind: type) -> Iterator[str]:
         yield from paragraphs(kind)
     texts = attributes(kind)
     fields = [*getattr(kind, "__struct_fields__", getattr(kind, "__dataclass_fields__", ()))]
+    fields = [name for name in fields if not name.startswith("_")]
     if fields:
         types = {name: note for base in kind.__mro__[::-1] for name, note in _notes(base).items()}
         rows = (f"| `{name}` | {_cell(types[name])} | {texts.get(name, '')} |" for name in fields)
         yield "\n".join(("| field | type | |", "| --- | --- | --- |", *rows))
     for name, member in _public(kind):
-        if name in fields:
+        if name in fields or name in INTERNAL.get(kind, ()):
             continue
         yield f"#### {name}"
         if not isinstance(member, property):
@@ -104,7 +112,7 @@ def _cell(note: str) -> str:
 
 
 def _public(kind: type) -> Iterator[tuple[str, object]]:
-    """Yield those methods and properties by name that say in our own code what they do."""
+    """Yield the public, documented methods and properties that this package defines."""
     for name, member in inspect.getmembers(kind):
         code = member.fget if isinstance(member, property) else member
         is_ours = (getattr(code, "__module__", None) or "").startswith("cute_logger")

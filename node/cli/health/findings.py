@@ -143,7 +143,7 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     )
     there = ", ".join(sorted(_there(survey)))
     if info.cluster_id is None:
-        reason = f"the cluster is yet to be founded, and all nodes have to be there: {missing}"
+        reason = f"the cluster cannot bootstrap until all nodes are present: {missing}"
         yield Finding("not_founded", reason, "first-start", is_down=True)
         return
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
