@@ -64,6 +64,8 @@ async def test_what_is_broken_in_a_real_cluster(tmp_path: Path) -> None:
 
         await restart("prlimit", "--nofile=1000:1000")
         assert (await finds(cluster, 1, "few_files"))["findings"][0]["node"] == "n3"
+        nodes = json.loads(await Runbook("open-files", cluster).do())["nodes"]
+        assert all(0 < node["open_files"] < node["file_limit"] for node in nodes)
 
         await restart("env", "CUTE_DISK_RESERVE=1TiB")
         await finds(cluster, 1, "disk_short")
