@@ -45,7 +45,7 @@ class Newest:
         self.end = through
         self._source = source
         self._added: list[bytes] = []
-        """The entries that searches have added since the last `take_added`."""
+        """The entries that searches have added, kept until the indexer is past them."""
         self._witness: Witness | None = None
 
     def add(self, start: int, end: int, entries: list[bytes]) -> None:
@@ -93,12 +93,9 @@ class Newest:
 
     def take_added(self, start: int) -> Digested | None:
         """Return what searches have added from `start` on, where the indexer stands; if any."""
-        added, self._added = self._added, []
-        if self.end <= start:
-            return None
         first = start.to_bytes(OFFSET_SIZE)
-        entries = [each for each in added if each[-OFFSET_SIZE:] >= first]
-        return Digested(self.end, entries, self._witness)
+        self._added = [each for each in self._added if each[-OFFSET_SIZE:] >= first]
+        return Digested(self.end, [*self._added], self._witness) if self.end > start else None
 
     def committed(self, through: int) -> None:
         """Drop the runs that the tree has now."""

@@ -137,6 +137,8 @@ class TreeContent:
                 return Read(self.through - 1, self.through)
         if not self.tree.is_open:
             return self._begin_anew("its file could not be opened again")
+        if self.tree.through != self.through:  # `replace_with` has raised after the rename
+            self.was_replaced()
         if self.reached < start:
             self.reached = start
         self._note_pending(now)

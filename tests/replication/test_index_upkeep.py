@@ -405,6 +405,41 @@ def test_failed_replacement_of_the_file_rebuilds_the_tree(node: Indexed) -> None
     assert (state(node), has_secret(node), len(files(node))) == ("ready", False, 2)
 
 
+@pytest.mark.parametrize("turns", range(4))  # in some of these the old tree is ahead of the new one
+def test_error_after_the_replacement_of_the_file_leaves_no_gap(
+    node: Indexed, turns: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replace_with = ValueIndex.replace_with
+
+    def fail_at_the_end(old: ValueIndex, new: ValueIndex) -> None:
+        monkeypatch.setattr(ValueIndex, "replace_with", lambda *_: 1 / 0)
+        replace_with(old, new)
+        raise OSError("cannot sync the folder")
+
+    with_secret(node)
+    node.trim(1)
+    node.pass_time(DAY_MS)
+    monkeypatch.setattr(ValueIndex, "replace_with", fail_at_the_end)
+    node.turn(turns)
+    for _ in range(30):
+        node.append(record("later"))
+        node.turn()
+    assert node.measures.derived_work_errors["index"]
+    assert find(node, "later") == list(range(3, 33))
+
+
+def test_entries_from_a_search_survive_an_error_of_the_indexer(node: Indexed) -> None:
+    with_secret(node)
+    node.append(record("newest"))
+    assert find(node, "newest") == [3]
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TreeContent, "_gather", lambda *_: 1 / 0)
+        node.turn()
+    node.settle()
+    assert node.measures.derived_work_errors["index"] == 1
+    assert find(node, "newest") == [3]
+
+
 # ---- the files of released builds
 
 RELEASED_INDEXER = """
