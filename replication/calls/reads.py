@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from ...storage.batches.batch import Batch
@@ -32,8 +32,8 @@ from ..search.searches import Searches
 from ..state.repeats import receipt
 from ..state.stream import Stream, describe
 from ..types import ReadResult, Receipt, StreamConfig, StreamInfo
-from .batch_reads import BatchReads, check_offset, resolve
-from .decoder import Decoder, batch_weight
+from .batch_reads import BatchReads, T, check_offset, resolve
+from .decoder import HEAVY, Decoder, batch_weight
 
 _TIME_READ_BYTES = 1 << 16
 """Size of a read that looks for a timestamp. It can be small: the time index leads to the right
@@ -52,6 +52,10 @@ class Reads(BatchReads):
         self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
         self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
         self._change_waiters = defaultdict(dict)
+
+    async def run_apart(self, job: Callable[[], T]) -> T:
+        """Run a long `job` that touches no files, on a thread that no write waits for."""
+        return await self.decoder.run(HEAVY, job)
 
     def attach(self, engine: Engine) -> None:
         """Read from this engine from now on; waiting readers go on waiting."""

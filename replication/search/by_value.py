@@ -70,8 +70,8 @@ class _InRange:
         values = terms.source.values(record)
         self.values_seen += len(values)
         choose = max if terms.is_descending else min
-        if (first := choose(map(encode, terms.accepted(values)), default=None)) is not None:
-            self.firsts[record.offset] = first
+        if (first := choose(terms.accepted(values), default=None)) is not None:
+            self.firsts[record.offset] = encode(first)
         return first is not None
 
     def may_be_in(self, body: bytes) -> bool:

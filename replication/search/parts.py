@@ -62,6 +62,9 @@ class Reader(Protocol):
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
 
+    async def run_apart(self, job: Callable[[], T]) -> T:
+        """Run a long `job` that touches no files, on a thread that no write waits for."""
+
     async def run_together(self, job: Callable[[], T]) -> T:
         """Run a short `job` as `run` does, in one go with others that come at the same time."""
 

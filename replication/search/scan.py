@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
+from ...storage.indexes.values import DECODED_BYTES_MAX
 from ..errors import OffsetTrimmed, unknown_stream
 from ..state.stream import Stream
 from .fetched import CHUNK, Fetched, RecordCache
@@ -134,9 +135,7 @@ class Scan:
         size = sum(batch.size for batch in batches)
         job = partial(matches, batches, offsets, self._wanted, is_down=is_down)
         is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
-        records, reached, cost = await (
-            self._parse(job, size) if is_small else self._reader.run(job)
-        )
+        records, reached, cost = await (self._parse if is_small else self._run)(job, size)
         self._left_bytes -= cost
         return records, reached
 
@@ -147,4 +146,9 @@ class Scan:
         if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
             return job()
         self._parsed_on_loop = 0
-        return await self._reader.run(job)
+        return await self._run(job, size)
+
+    async def _run(self, job: Callable[[], T], size: int) -> T:
+        """Run a job on a thread. A large array takes seconds: too long for the streams thread."""
+        is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._wanted.sources)
+        return await (self._reader.run_apart if is_long else self._reader.run)(job)

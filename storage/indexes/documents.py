@@ -30,6 +30,11 @@ _brackets = re.compile(
     rb'[^"\[\]{}]*+(?:%s[^"\[\]{}]*+)*+(?:([\[{]++)|([\]}]++))' % _STRING, re.DOTALL
 ).match
 _number = re.compile(rb"-?(?:0|[1-9][0-9]*+)((?:\.[0-9]++)?(?:[eE][-+]?[0-9]++)?)").fullmatch
+_plain_run = re.compile(
+    rb'((?:%s"[^"\\]*+"%s,){1,4096})' % (_SPACE, _SPACE)
+    + rb"|(?:%s-?(?:0|[1-9][0-9]{0,17})(?:\.[0-9]{1,20})?%s,){1,4096}" % (_SPACE, _SPACE)
+).match
+"""Elements, each with its comma, that are decoded together: unescaped strings, or short numbers."""
 _ESCAPES: Final = re.compile(rb'(?:\\["\\/bfnrt]|\\u[0-9a-fA-F]{4})++')
 _WORDS: Final = {
     b"null": None,
@@ -109,12 +114,21 @@ class _Json(_Scanner):
         return members
 
     def _array(self, depth: int) -> list[Any]:
-        elements = []
+        elements: list[Any] = []
         token = self._next()
         while token != b"]":
+            while run := _plain_run(self._data, self._at - len(token)):
+                elements += run[1].split(b'"')[1::2] if run[1] else self._numbers(run[0][:-1])
+                self._at = run.end()
+                token = self._next()
+            if token == b"]":
+                break
             elements.append(self._item(token, depth))
             token = self._after_item(b"]")
         return elements
+
+    def _numbers(self, run: bytes) -> list[Any]:
+        return msgspec.json.decode(b"[%b]" % run, type=list)
 
     def _after_item(self, closer: bytes) -> bytes:
         """Return the first token of the next item, or `closer`."""
@@ -146,6 +160,9 @@ class _Json(_Scanner):
 
 
 class _Spelled(_Json):
+    def _numbers(self, run: bytes) -> list[Any]:
+        return run.replace(b",", b" ").split()
+
     def _word(self, token: bytes) -> Any:
         return token if token in _WORDS or _number(token) else OPAQUE
 

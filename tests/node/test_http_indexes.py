@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
+import threading
 from typing import Any
 
 import pytest
+
+from cute_logger.replication.search import parts, scan
 
 INDEXES = "/v1/streams/orders/indexes"
 SEARCH = "/v1/streams/orders/search"
@@ -307,3 +310,23 @@ async def test_every_node_answers_the_same(cluster) -> None:
         offsets += [record["offset"] for record in page["records"]]
         query["cursor"] = page["cursor"]
     assert sorted(offsets) == list(range(60))
+
+
+@pytest.mark.parametrize("term", [{"eq": "7"}, {"ge": "7", "lt": "9"}])
+async def test_a_large_array_is_not_checked_on_the_streams_thread(node, monkeypatch, term) -> None:
+    monkeypatch.setattr(scan, "DECODED_BYTES_MAX", 1 << 17)
+    await node.create("orders")
+    await put(node, "tags", "value:/*")
+    await append(node, [{"value": json.dumps(["x" * (1 << 17), 8, 7])}])
+    await ready(node, "tags")
+    threads, is_match = set(), parts.is_match
+
+    def noted(*args):
+        threads.add(threading.get_ident())
+        return is_match(*args)
+
+    monkeypatch.setattr(parts, "is_match", noted)
+    monkeypatch.setattr(scan, "is_match", noted)
+    assert await find(node, index="tags", **term) == [0]
+    assert threads
+    assert not threads & {threading.get_ident(), await node.replica.reads.run(threading.get_ident)}

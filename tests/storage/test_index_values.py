@@ -6,6 +6,7 @@ import json
 import math
 from decimal import Decimal
 from itertools import pairwise
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -15,6 +16,7 @@ from hypothesis import strategies as st
 from cute_logger.common.headers import HEADER_LIST, mapping_of, to_stored
 from cute_logger.replication.search.query import Term
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
+from cute_logger.storage.indexes import documents
 from cute_logger.storage.indexes import values as values_module
 from cute_logger.storage.indexes.values import (
     FALSE,
@@ -305,3 +307,33 @@ def test_a_record_has_each_entry_once() -> None:
     tags = [1, 1.0, "a", "a", "x" * 500 + "1", "x" * 500 + "2"]
     entries = source_of("value:/*").entries([record(json.dumps(tags).encode())])
     assert len(entries) == len(set(entries)) == 3
+
+
+@pytest.mark.parametrize("element", ["é,]", 10**17, -0.25])
+def test_plain_elements_of_a_large_array_are_scanned_in_runs(monkeypatch, element) -> None:
+    monkeypatch.setattr(documents, "_token", Mock(wraps=documents._token))
+    data = json.dumps([element] * 20_000, ensure_ascii=False).encode()
+    assert [*map(value_of, documents.scan(data, ["*"]))] == [value_of(element)] * 20_000
+    assert documents._token.call_count < 20
+
+
+_SPELLINGS = (
+    *(b"0", b"-0", b"-0.0", b"01", b"1.", b"0.1", b"1e3", b"9" * 18, b"9" * 20, b"0." + b"3" * 20),
+    *(b'""', b'"a,"', b'"\\""', b'"\xff"', b'"', b"null", b"NaN", b"[1,2,]", b'{"a":1}', b""),
+)
+
+
+@given(st.lists(st.tuples(st.sampled_from(_SPELLINGS), st.sampled_from([b",", b" ,\n", b" "]))))
+def test_runs_give_what_single_elements_give(elements: list[tuple[bytes, bytes]]) -> None:
+    data = b"[%b]" % b"".join(map(b"".join, elements))
+
+    def scanned() -> object:
+        try:
+            return [*map(value_of, documents.scan(data, ["*"]))], documents.spelled_elements(data)
+        except ValueError:
+            return None
+
+    in_runs = scanned()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(documents, "_plain_run", lambda *_: None)
+        assert in_runs == scanned()

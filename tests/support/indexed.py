@@ -238,6 +238,9 @@ class Indexed:
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
+    async def run_apart(self, job: Callable[[], T]) -> T:
+        return job()
+
     async def run_together(self, job: Callable[[], T]) -> T:
         return await self.run(job)
 
