@@ -43,6 +43,8 @@ _INLINE_BYTES_MAX = 256 * 1024
 _ZSTD_LEVEL = 3
 _ZSTD_WINDOW_LOG_MAX = 23
 _LZ4_RATIO_MAX = 255
+_COUNT_MAX = 10_000
+_TOO_LARGE = (None, None, {"cute-unreadable": "too large"}, None)
 
 _PackedRow: TypeAlias = tuple[bytes | None, bytes | None, dict[str, str] | None, int | None]
 _SparseRow: TypeAlias = tuple[
@@ -204,7 +206,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
         if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
             position += header[4]
             continue
-        body = _unpacked(header[3], data[HEADER_SIZE:])
+        body = _unpacked(header[3], data[HEADER_SIZE:], header[5])
         if looked_at and looked_at + len(body) > cut.bytes_max:
             return records, next_offset
         looked_at += len(body)
@@ -260,7 +262,11 @@ def _wanted(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iter
 # --- codecs
 
 
-def _unpacked(codec: int, body: memoryview) -> bytes | memoryview:
+def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
+    """Return a body decompressed; placeholders if it is too large, as a node's own reads do.
+
+    0.3.0 could store such batches of dead letters.
+    """
     if codec == 0:
         return body
     if codec not in (1, 2):
@@ -272,6 +278,10 @@ def _unpacked(codec: int, body: memoryview) -> bytes | memoryview:
         plain: bytes = decompressor.decompress(body, plain_max)
     except failures as error:
         raise MalformedAnswer(f"a batch's body: {error}") from error
+    if not decompressor.eof and len(plain) == BODY_BYTES_MAX and count <= _COUNT_MAX:
+        placeholders = _encoder.encode([_TOO_LARGE] * count)
+        if placeholders.startswith(plain[: 1 if count < 16 else 3]):  # an array of as many rows
+            return placeholders
     if not decompressor.eof or decompressor.unused_data:
         raise MalformedAnswer("a batch's body is not one whole frame")
     return plain

@@ -9,6 +9,7 @@ import json
 from contextlib import aclosing
 from itertools import count
 from typing import Any
+from unittest.mock import Mock
 
 import msgpack
 import pytest
@@ -22,12 +23,13 @@ from cute_logger.client.protocol.batches import RecordRow, pack_rows
 from cute_logger.common.headers import HEADER_LIST, from_stored, mapping_of, pairs_of, to_stored
 from cute_logger.common.moments import NOT_BEFORE
 from cute_logger.common.units import MiB
-from cute_logger.node.http.handlers import reads
+from cute_logger.node.http.handlers import events, reads
+from cute_logger.node.http.handlers.order import forms
 from cute_logger.node.requests.writes.jobs import STREAM_ID
 from cute_logger.replication.calls import jobs
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches import kafka_batch as conversion
-from cute_logger.storage.batches.batch import BATCH_BYTES_MAX
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, Batch
 from cute_logger.storage.batches.codec import CODEC_ZSTD, pack
 from cute_logger.storage.batches.kafka import UNREADABLE
 from cute_logger.storage.batches.record import Record, encode_records
@@ -244,6 +246,31 @@ async def test_a_stored_batch_that_unpacks_beyond_the_limit_reads_as_placeholder
     records = (await node.read("s"))["records"]
     assert [each["headers"] for each in records] == [{UNREADABLE: "too large"}] * 17 + [{}]
     assert (await fetch(node, "s"))["error"] == 0
+    async with AsyncClient([node.config.http_url]) as client, aclosing(client.tail("s", 0)) as tail:
+        headers = [(await anext(tail)).headers for _ in records]
+    assert headers == [each["headers"] for each in records]
+
+
+@pytest.mark.parametrize(
+    ("path", "accept", "owner", "name"),
+    [
+        ("/v1/streams/s/records?limit=1", "text/event-stream", events, "as_text"),
+        ("/v1/streams/s/records?order=desc", "application/json", Batch, "records"),
+        ("/v1/log?streams=s", "application/json", Batch, "records"),
+        ("/v1/log?streams=s", "application/json", forms, "as_text"),
+        ("/v1/log?streams=s&limit=1", "text/event-stream", forms, "as_text"),
+    ],
+)
+async def test_a_conversion_error_is_counted_in_every_kind_of_read(
+    node: Node, monkeypatch: pytest.MonkeyPatch, caplog, path, accept, owner, name
+) -> None:
+    await node.create("s")
+    await node.append("s", "v")
+    monkeypatch.setattr(owner, name, Mock(side_effect=OverflowError("odd")))
+    async with node.http.get(node.url(path), headers={"Accept": accept}) as response:
+        await response.read()
+    assert node.replica.measures.derived_work_errors["conversion"] == 1
+    assert "format conversion of stream s failed: OverflowError: odd" in caplog.messages
 
 
 async def test_errors_in_job_dispatch_and_conversion_are_counted_and_logged(

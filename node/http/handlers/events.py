@@ -260,7 +260,12 @@ class OpenRead(ABC):
         """Encode and write events in pieces; on a thread if their `weight` is high."""
         decoder, next_piece = self._context.live_replica().reads.decoder, partial(_piece_of, events)
         is_heavy = weight > INLINE_WEIGHT
-        while piece := await decoder.run(weight, next_piece) if is_heavy else next_piece():
+        streams = self.request.names.get("stream") or self.request.parameters.get("streams", "*")
+        while True:
+            with self._context.converting(streams):
+                piece = await decoder.run(weight, next_piece) if is_heavy else next_piece()
+            if not piece:
+                return
             await self._write(piece)
 
     async def _joined(self, events: Iterator[bytes], page: Page | LogPage) -> bytes | None:

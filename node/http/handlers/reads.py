@@ -210,11 +210,8 @@ async def answered(
     request: Request, records: list[StoredRecord]
 ) -> Sequence[TextRecord | StoredRecord]:
     """Return records of the request's stream in the response's format; report a failure."""
-    try:
+    with request.context.converting(request.names["stream"]):
         return await _converted(request, records)
-    except Exception as error:
-        request.context.note_read_error(request.names["stream"], error)
-        raise
 
 
 async def _converted(

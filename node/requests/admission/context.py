@@ -198,6 +198,15 @@ class Context:
         if isinstance(error, Exception) and not is_refusal and self.replica is not None:
             report(self.replica.measures, "conversion", stream, error)
 
+    @contextmanager
+    def converting(self, stream: str) -> Iterator[None]:
+        """Report an error of the block with `note_read_error`, and raise it."""
+        try:
+            yield
+        except Exception as error:
+            self.note_read_error(stream, error)
+            raise
+
     def request_id(self, given: str | None) -> str:
         """Return the client's request id if it is well-formed, else a new one."""
         if given is not None and _REQUEST_ID.fullmatch(given):

@@ -51,8 +51,9 @@ async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -
     page = Page(result, [], start, start, 0)
     try:
         await _fill(context, info, page, query)
-    except BaseException:
+    except BaseException as error:
         context.answers.give_back(page.held_bytes)
+        context.note_read_error(info.name, error)
         raise
     return page
 

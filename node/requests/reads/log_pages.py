@@ -167,6 +167,7 @@ async def read_log_page(
         except BaseException as error:
             context.answers.give_back(page.held_bytes)
             if not isinstance(error, Overtaken):
+                context.note_read_error(query.streams, error)
                 raise
         await context.turns.take(Share(), PAGE_US)
         await asyncio.sleep(0)

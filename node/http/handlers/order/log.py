@@ -56,7 +56,8 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
             response = web.Response(body=body, content_type=LOG)
             await deliver(request, response)
         else:
-            described.records = await _records(request, query, page)
+            with context.converting(query.streams):
+                described.records = await _records(request, query, page)
             response = await deliver_records(request, described, page.held_bytes)
     finally:
         context.answers.give_back(page.held_bytes)
