@@ -25,6 +25,10 @@ M = TypeVar("M", bound=Mapping[str, str])
 HEADER_LIST: Final = "cute-header-list"
 HeaderList: TypeAlias = Sequence[tuple[str, str | bytes | None]]
 """Header names and values in order; a value is text, bytes that are not UTF-8, or None."""
+_SLICE: Final = 4096
+"""Items converted by one call that holds the GIL."""
+_to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_ESCAPES: Final = {0xDC00 + byte: f"\\x{byte:02x}" for byte in range(0x80, 0x100)}
 
 
 class ShownHeaders(dict[str, str]):
@@ -69,8 +73,22 @@ def to_stored(headers: M) -> M | dict[str, str]:
     """Return headers as they are stored and sent: with HEADER_LIST where it is needed."""
     if not isinstance(headers, ShownHeaders):
         return headers
-    text = json.dumps(in_json(headers.pairs), ensure_ascii=False, separators=(",", ":"))
-    return {**headers, HEADER_LIST: text}
+    return {**headers, HEADER_LIST: f"[{list_items(headers.pairs)}]"}
+
+
+def list_items(pairs: HeaderList) -> str:
+    """Return pairs as the items of a HEADER_LIST, without the outer brackets."""
+    slices = (pairs[at : at + _SLICE] for at in range(0, len(pairs), _SLICE))
+    return ",".join([_to_json(in_json(some))[1:-1] for some in slices])
+
+
+def escaped(data: bytes) -> str:
+    """Return `data` as text, with `\\xff` for a byte that is not UTF-8."""
+    if len(data) <= _SLICE:
+        return data.decode(errors="backslashreplace")
+    # That error handler is called for each byte, and holds the GIL for seconds on megabytes.
+    text = data.decode(errors="surrogateescape")
+    return "".join(text[at : at + _SLICE].translate(_ESCAPES) for at in range(0, len(text), _SLICE))
 
 
 def from_stored(headers: Mapping[str, str]) -> Mapping[str, str]:
@@ -121,5 +139,5 @@ def _text(text: str) -> str:
 
 def _shown(value: str | bytes | None) -> str:
     if isinstance(value, bytes):
-        return value.decode(errors="backslashreplace")
+        return escaped(value)
     return value or ""

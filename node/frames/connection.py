@@ -142,7 +142,7 @@ class FramedConnection(BinaryConnection):
         if turns.is_over and not has_turn:
             self._await_turn()
         while not self._is_full and not self._is_closing:
-            if count == FRAMES_PER_TURN:
+            if count == FRAMES_PER_TURN or (count and turns.is_overdrawn):
                 self._await_turn()
                 break
             frame = self._reader.next()

@@ -22,6 +22,7 @@ from aiohttp.http_exceptions import HttpProcessingError
 from ..requests.admission.turns import bytes_us
 from ..requests.problems import Problem, invalid
 from ..requests.reads.freshness import before_refusing
+from .outlines import check_outline
 from .request import Request
 from .validation import NOTHING, fault_in_json, refusal
 
@@ -33,6 +34,8 @@ BODY_TIMEOUT_S: Final = 30.0
 _FORM: Final = "application/x-www-form-urlencoded"
 SHOWN_BYTES_MAX: Final = 64 * 1024
 """Largest refused body whose values are quoted in the problem."""
+INLINE_BYTES_MAX: Final = 512 * 1024
+"""Largest body decoded on the event loop; the densest content takes 200 ms for a MiB."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 _Type = TypeVar("_Type")
@@ -47,6 +50,8 @@ class Form(Generic[T]):
     """The type for msgpack, where keys and values of records are bytes; None: as for JSON."""
     takes_batches: bool = False
     """Whether the body may also be a stored batch that the client has packed."""
+    has_records: bool = False
+    """Whether the body is an append or a transaction, whose records and headers are counted."""
 
 
 async def read_body(request: Request) -> bytes:
@@ -149,6 +154,9 @@ async def read_form(request: Request, form: Form[T]) -> T | bytes:
     raw = await read_body(request)
     if form.takes_batches and request.content_type == BATCHES:
         return raw
+    if len(raw) > INLINE_BYTES_MAX:
+        async with request.context.unpacking:
+            return await asyncio.to_thread(decode_body, raw, body_type(request), form)
     if raw:
         return decode_body(raw, body_type(request), form)
     try:
@@ -165,6 +173,8 @@ def decode_body(raw: bytes, content_type: str, form: Form[T], *, may_be_utf_16: 
     is_json = content_type == JSON
     wanted = form.json if is_json else form.msgpack or form.json
     name = "JSON" if is_json else "msgpack"
+    if form.has_records and len(raw) > INLINE_BYTES_MAX:
+        check_outline(raw, is_json)
     try:
         value = _decode(raw, wanted, is_json)
     except msgspec.ValidationError as error:

@@ -177,8 +177,10 @@ _LEASE: Final = _GROUP + "/streams/{stream}/lease"
 _JOBS: Final = _GROUP + "/streams/{stream}/jobs"
 _MEMBERS: Final = "/v1/cluster/members"
 
-_APPEND: Final = Form(records.JsonAppend, records.MsgpackAppend, takes_batches=True)
-_TX: Final = Form(tx.JsonTx, tx.MsgpackTx)
+_APPEND: Final = Form(
+    records.JsonAppend, records.MsgpackAppend, takes_batches=True, has_records=True
+)
+_TX: Final = Form(tx.JsonTx, tx.MsgpackTx, has_records=True)
 _PAGE: Final = Form(reads.RecordPage[TextRecord], reads.RecordPage[PackedRecord], True)
 _TAKEN: Final = Form(jobs.Jobs[TextRecord], jobs.Jobs[PackedRecord])
 _FOUND: Final = Form(search.SearchPage[TextRecord], search.SearchPage[PackedRecord])

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Final
 
 from ...storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
 from ...storage.batches.codec import CODEC_KAFKA, unpack
-from ...storage.batches.record import decode_rows, row_size
+from ...storage.batches.record import decode_rows, header_counts, row_size
 from ..errors import RecordTooLarge
 from ..state.commands import AppendBatch, Command, Transact
 from ..state.stream import Stream
 from ..state.transactions import blame
+
+_DECODED_HEADERS_MAX: Final = 100_000
+"""Headers up to which an append is decoded, on the event loop, to name the record at fault."""
 
 
 def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge | None:
@@ -40,11 +44,12 @@ def _refusal(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
             f"a Kafka batch of {append.record_bytes_max} bytes: max.message.bytes is {limit_bytes}"
         )
         return RecordTooLarge(detail, limit_bytes=limit_bytes)
-    rows = decode_rows(unpack(append.codec, append.body, BODY_BYTES_MAX))
-    sizes = list(map(row_size, rows))
-    largest = max(sizes)
+    body, name = unpack(append.codec, append.body, BODY_BYTES_MAX), "a record"
+    if sum(header_counts(body)) <= _DECODED_HEADERS_MAX:
+        sizes = list(map(row_size, decode_rows(body)))
+        name = f"records[{sizes.index(max(sizes))}]"
     return RecordTooLarge(
-        f"records[{sizes.index(largest)}] has {largest} bytes of key, value and headers:"
+        f"{name} has {append.record_bytes_max} bytes of key, value and headers:"
         f" max.message.bytes is {limit_bytes}",
         limit_bytes=limit_bytes,
     )

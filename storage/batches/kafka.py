@@ -38,7 +38,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 from crc32c import crc32c
 
-from ...common.headers import mapping_of, to_stored
+from ...common.headers import HEADER_LIST, ShownHeaders, escaped, list_items, mapping_of, to_stored
 from ..errors import CorruptBatch, StorageError, UnpacksTooLarge
 from ..filesystem import Buffer
 from .compression import unpack_gzip, unpack_lz4, unpack_snappy, unpack_zstd
@@ -68,6 +68,10 @@ _GROWTH_MAX: Final = 16
 that are not UTF-8 grow most: ninefold."""
 _DELTA_BYTES_MAX: Final = 5
 """Bytes that a native row grows by once compaction has left a hole in its batch."""
+_HEADERS_AT_A_TIME: Final = 4096
+_HEADER_BYTES_MIN: Final = 5
+"""Native size of a header: its name is repeated or, with _SHORT_NAMES exceptions, has 3 bytes."""
+_SHORT_NAMES: Final = 20_000
 _TIMESTAMPS: Final = 2**63
 _WINDOW_LOG_MAX: Final = 27
 """The largest zstd window, as a power of two: enough for every compression level."""
@@ -220,7 +224,7 @@ def unpack_kafka(body: Buffer, bytes_max: int) -> bytes:
     """
     batch = kept_kafka_batch(body)
     try:
-        rows, deltas = _rows_of(batch, _records_of(batch, bytes_max))
+        rows, deltas = _rows_of(batch, _records_of(batch, bytes_max), bytes_max)
     except _Nonsense as error:
         return _unreadable(batch, str(error))
     if batch.is_dense:
@@ -248,7 +252,7 @@ def expands_beyond(batch: KafkaBatch, bytes_max: int) -> bool:
     if is_small(batch, bytes_max // _GROWTH_MAX):
         return False
     try:
-        rows, _ = _rows_of(batch, _records_of(batch, bytes_max))
+        rows, _ = _rows_of(batch, _records_of(batch, bytes_max), bytes_max)
     except _Nonsense as error:
         return str(error) == TOO_LARGE
     return len(encode_rows(rows)) > bytes_max
@@ -272,7 +276,7 @@ def records_in(batch: KafkaBatch, bytes_max: int) -> list[bytes] | None:
     """Return each record's bytes with its length prefix; None if they cannot be decoded."""
     try:
         data = _records_of(batch, bytes_max)
-        _rows_of(batch, data)
+        _rows_of(batch, data, bytes_max)
     except _Nonsense:
         return None
     return [data[start:end] for start, end in pairwise(_bounds(data, batch.count))]
@@ -297,7 +301,7 @@ def pick_rows(body: Buffer, deltas: Collection[int], bytes_max: int) -> dict[int
     count = max(0, min(batch.count, max(deltas, default=-1) + 1))
 
     def decode(number: int) -> tuple[int, Row]:
-        (row,), (delta,) = _rows_of(single, data[bounds[number] : bounds[number + 1]])
+        (row,), (delta,) = _rows_of(single, data[bounds[number] : bounds[number + 1]], bytes_max)
         return delta, row
 
     def find(delta: int) -> int:
@@ -351,8 +355,11 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
         raise _Nonsense(name) from None
 
 
-def _rows_of(batch: KafkaBatch, data: bytes) -> tuple[list[Row], list[int]]:
-    """Return the records as rows, and their offsets relative to the enclosing batch."""
+def _rows_of(batch: KafkaBatch, data: bytes, bytes_max: int) -> tuple[list[Row], list[int]]:
+    """Return the records as rows, and their offsets relative to the enclosing batch.
+
+    Stops as soon as the headers alone are certain to exceed `bytes_max` in a native body.
+    """
     rows: list[Row] = []
     deltas: list[int] = []
     at, before = 0, -1
@@ -367,7 +374,10 @@ def _rows_of(batch: KafkaBatch, data: bytes) -> tuple[list[Row], list[int]]:
             count, at = _number(data, at)
             headers = None
             if count:
-                headers, at = _headers(data, at, count)
+                headers, at = _headers(data, at, count, bytes_max)
+                bytes_max -= 2 * len(headers) + len(headers.get(HEADER_LIST, ""))
+                if bytes_max < 0:
+                    raise _Nonsense(TOO_LARGE)
             if at != end or not before < delta <= batch.last_offset_delta:
                 raise _Nonsense("records")
             stamp = batch.base_timestamp + later
@@ -405,9 +415,32 @@ def _bytes(data: bytes, at: int) -> tuple[bytes | None, int]:
     return data[at : at + size], at + size
 
 
-def _headers(data: bytes, at: int, count: int) -> tuple[dict[str, str], int]:
+def _headers(data: bytes, at: int, count: int, bytes_max: int) -> tuple[dict[str, str], int]:
+    """Return a record's headers as they are stored, and where they end."""
     if not 0 < count <= len(data):
         raise _Nonsense("records")
+    if count <= _HEADERS_AT_A_TIME:
+        headers, at = _some_headers(data, at, count)
+        return to_stored(headers), at
+    if _HEADER_BYTES_MIN * (count - _SHORT_NAMES) > bytes_max:
+        raise _Nonsense(TOO_LARGE)
+    # In slices: as objects the pairs take 300 bytes each, as the text of the list 8 or more.
+    headers, items, size, is_list = {}, [], 0, False
+    for done in range(0, count, _HEADERS_AT_A_TIME):
+        end = min(count, done + _HEADERS_AT_A_TIME)
+        some, at = _some_headers(data, at, end - done)
+        headers.update(some)
+        is_list = is_list or isinstance(some, ShownHeaders) or len(headers) < end
+        items.append(list_items(some.pairs if isinstance(some, ShownHeaders) else [*some.items()]))
+        size += len(items[-1])
+        if is_list and size > bytes_max:
+            raise _Nonsense(TOO_LARGE)
+    if is_list:
+        headers[HEADER_LIST] = f"[{','.join(items)}]"
+    return headers, at
+
+
+def _some_headers(data: bytes, at: int, count: int) -> tuple[dict[str, str], int]:
     pairs = []
     for _ in range(count):
         name, at = _bytes(data, at)
@@ -419,5 +452,4 @@ def _headers(data: bytes, at: int, count: int) -> tuple[dict[str, str], int]:
             return texts, at  # the usual case, in half the time of the general one
     except (AttributeError, UnicodeDecodeError):
         pass
-    named = [(name.decode(errors="backslashreplace"), value) for name, value in pairs]
-    return to_stored(mapping_of(named)), at
+    return mapping_of([(escaped(name), value) for name, value in pairs]), at

@@ -34,6 +34,9 @@ SparseRow: TypeAlias = tuple[
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(list[Row])
 _sparse_decoder = msgspec.msgpack.Decoder(list[SparseRow])
+_raw_decoder = msgspec.msgpack.Decoder(
+    list[tuple[msgspec.Raw, msgspec.Raw, msgspec.Raw, msgspec.Raw]]
+)
 
 
 class Record(msgspec.Struct, frozen=True, gc=False):
@@ -107,6 +110,24 @@ def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:
             raise CorruptBatch(None, 0, f"records: offset {row[4]} of {span} behind {before}")
         before = row[4]
     return rows
+
+
+def header_counts(body: Buffer) -> list[int]:
+    """Return each record's number of headers, without decoding them. Raises CorruptBatch."""
+    try:
+        return [packed_length(row[2]) for row in _raw_decoder.decode(body)]
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise CorruptBatch(None, 0, f"records: {error}") from error
+
+
+def packed_length(item: msgspec.Raw) -> int:
+    """Return the number of entries of a msgpack array or map; 0 for any other item."""
+    if len(item) <= 1:
+        return 0
+    view = memoryview(item)
+    if 0xDC <= view[0] <= 0xDF:
+        return int.from_bytes(view[1 : 5 if view[0] & 1 else 3], "big")
+    return view[0] & 0x0F if 0x80 <= view[0] <= 0x9F else 0
 
 
 def decode_records(body: Buffer) -> list[Record]:

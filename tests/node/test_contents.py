@@ -29,7 +29,8 @@ def plainly(body: bytes) -> Contents | None:
     if encode_rows(rows) != body or min(stamps, default=0) < 0:
         return None
     keyless = sum(row[0] is None for row in rows)
-    return Contents(max(sizes), max(stamps, default=None), body_digest(body), keyless)
+    headers = sum(len(row[2] or ()) for row in rows)
+    return Contents(max(sizes), max(stamps, default=None), body_digest(body), keyless, headers)
 
 
 def found(body: bytes, count: int, max_timestamp: int = 0) -> Contents | None:

@@ -58,9 +58,9 @@ def test_only_the_hits_of_large_batches_are_decoded(
     node.settle()
     decoded, rows_of = [], kafka._rows_of
 
-    def counting(batch: kafka.KafkaBatch, data: bytes) -> object:
+    def counting(batch: kafka.KafkaBatch, data: bytes, bytes_max: int) -> object:
         decoded.append(batch.count)
-        return rows_of(batch, data)
+        return rows_of(batch, data, bytes_max)
 
     monkeypatch.setattr(kafka, "_rows_of", counting)
     assert node.find("key", Asked(eq=b"k7")) == [7, 1_007, 2_007]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import datetime
-from typing import Annotated, Any, Final
+from functools import partial
+from typing import Annotated, Final
 
 import msgspec
 from aiohttp import web
@@ -13,10 +15,11 @@ from msgspec import UNSET, Meta, UnsetType
 
 from ....common.headers import merged, to_stored
 from ....common.moments import due_header, due_ms, looks_like_seconds, to_ms
+from ....replication.calls.decoder import INLINE_WEIGHT
 from ....replication.errors import UnknownStream
 from ....replication.state.settings import APPEND_BYTES
 from ....replication.types import Append, ProducerStamp
-from ....storage.batches.record import Record, encode_records, record_size
+from ....storage.batches.record import Record, encode_records, packed_length, record_size
 from ...requests.admission.context import Context
 from ...requests.names import checked_key
 from ...requests.problems import Problem, invalid
@@ -26,6 +29,7 @@ from ...requests.reads.pages import check_unit
 from ...requests.writes.appends import Sent, append_of
 from ...requests.writes.compression import compressed
 from ...requests.writes.conditions import Condition, conditions_of, given_bytes, records_excluded
+from ...requests.writes.header_limits import check_header_counts, header_count
 from ...stream_settings import RECORDS_MAX
 from ..answers import answer
 from ..bodies import BATCHES
@@ -34,9 +38,10 @@ from ..request import Request
 
 SLICE_RECORDS: Final = 1000
 """Records converted between two yields to the event loop."""
+_HEADER_WEIGHT: Final = 32
 
 
-class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
+class JsonRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     """A record to append. Text goes as it is, other bytes as base64 in `key_b64` and `value_b64`. A
     null value is a tombstone."""
 
@@ -52,13 +57,13 @@ class JsonRecord(msgspec.Struct, forbid_unknown_fields=True):
     """The record's time: ms since the Unix epoch, or ISO 8601 with a time zone."""
 
 
-class MsgpackRecord(msgspec.Struct, forbid_unknown_fields=True):
+class MsgpackRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     """A record to append, in msgpack. Key and value are bin, or str for its UTF-8 bytes."""
 
     value: msgspec.Raw  # msgspec takes no union of bytes and str, so both are decoded by hand
     key: msgspec.Raw | UnsetType = UNSET
     headers: dict[str, str] | UnsetType = UNSET
-    header_list: list[tuple[str, Any]] | UnsetType = UNSET
+    header_list: list[tuple[str, msgspec.Raw]] | UnsetType = UNSET
     """Headers as pairs of name and value, as in JSON; a value is text, binary or nil."""
     timestamp: Count | UnsetType = UNSET
 
@@ -115,10 +120,23 @@ def _from_json(item: JsonRecord, position: int) -> Record:
 def _listed_headers(item: JsonRecord | MsgpackRecord, position: int) -> Mapping[str, str]:
     """Return the headers of a record that has a list of them, as they are stored."""
     try:
-        return to_stored(merged(item.headers or None, item.header_list))
-    except (TypeError, ValueError) as error:
+        pairs: object = item.header_list
+        if isinstance(item, MsgpackRecord):
+            pairs = [(name, _header_value(value)) for name, value in item.header_list or ()]
+        return to_stored(merged(item.headers or None, pairs))
+    except (TypeError, ValueError, msgspec.MsgspecError) as error:
         detail = str(error).removeprefix("header_list: ")
         raise invalid(f"records[{position}].header_list", detail) from error
+
+
+def _header_value(came: msgspec.Raw) -> object:
+    """Decode a value of a header list; nested items are refused without decoding them."""
+    if not (length := packed_length(came)):
+        return msgspec.msgpack.decode(came)
+    with suppress(msgspec.ValidationError):
+        if length == 1:
+            return _b64_decoder.decode(came)
+    raise TypeError("expected text, binary or nil as a value, got an array or a map")
 
 
 def _bytes(
@@ -158,6 +176,7 @@ def _from_msgpack(item: MsgpackRecord, position: int) -> Record:
 
 _bytes_decoder: Final[msgspec.msgpack.Decoder[bytes | None]] = msgspec.msgpack.Decoder(bytes | None)
 _text_decoder: Final = msgspec.msgpack.Decoder(str)
+_b64_decoder: Final = msgspec.msgpack.Decoder(dict[str, str])
 
 
 def _raw_bytes(came: msgspec.Raw | UnsetType, position: int, name: str) -> bytes | None:
@@ -198,7 +217,7 @@ async def append_records(
         field = "if_offset" if query.if_offset is not UNSET else "if"
         raise invalid(field, f"goes with a body of {BATCHES}; here it is the field `if`")
     else:
-        batch = build_append(stream, body, await to_records(body), key, context)
+        batch = await packed_append(context, stream, body, key)
         if batch.max_timestamp is not None:
             await check_newest(context, body, batch, creates=bool(query.create))
         batch = await compressed(context.stream_config(stream), batch)
@@ -218,14 +237,42 @@ def _sent(query: AppendQuery, stream: str, key: str | None, body: bytes) -> Sent
     )
 
 
-async def to_records(body: JsonAppend | MsgpackAppend) -> list[Record]:
-    """Convert the body's records in slices, so that a large body does not delay heartbeats."""
+async def packed_append(
+    context: Context, stream: str, body: JsonAppend | MsgpackAppend, key: str | None = None
+) -> Append:
+    """Return the body's append, without holding the event loop for long. Raises Problem.
+
+    Records are converted in slices; on a thread if they have many headers.
+    """
+    if weight := _weight_of_headers(body.records):
+        decoder = context.live_replica().reads.decoder
+        if weight > INLINE_WEIGHT:
+            convert = partial(body.to_records, 0, len(body.records))
+            return await decoder.run(
+                weight, lambda: build_append(stream, body, convert(), key, context)
+            )
+        await decoder.pace(weight)  # a transaction has up to a hundred parts
     records: list[Record] = []
     for start in range(0, len(body.records), SLICE_RECORDS):
         if start:
             await asyncio.sleep(0)
         records += body.to_records(start, start + SLICE_RECORDS)
-    return records
+    return build_append(stream, body, records, key, context)
+
+
+def _weight_of_headers(items: Sequence[JsonRecord | MsgpackRecord]) -> int:
+    """Return the weight of converting the records' headers. Raises Problem if they are too many."""
+    if not any(item.headers or item.header_list for item in items):
+        return 0
+    counts = [max(header_count(item.headers or {}), len(item.header_list or ())) for item in items]
+    weight = _HEADER_WEIGHT * check_header_counts(counts)
+    if weight > INLINE_WEIGHT:
+        return weight
+    values = (value for item in items for _, value in item.header_list or () if value)
+    # Binary values are escaped byte by byte.
+    return weight + 2 * sum(
+        len(each.get("b64", "") if isinstance(each, dict) else each) for each in values
+    )
 
 
 def build_append(

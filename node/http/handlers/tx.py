@@ -24,10 +24,9 @@ from .groups import LeaseNumber, Metadata, lease_number
 from .records import (
     JsonAppend,
     MsgpackAppend,
-    build_append,
     check_newest,
     idempotency_key,
-    to_records,
+    packed_append,
 )
 
 PARTS_MAX: Final = 100
@@ -133,8 +132,7 @@ def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
 async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
     with _blamed_on("appends", at):
         stream = checked_name("stream", part.stream, writes=True)
-        records = await to_records(part)
-        append = build_append(stream, part, records, context=context)
+        append = await packed_append(context, stream, part)
         await check_newest(context, part, append)
     return await compressed(context.stream_config(stream), append)
 

@@ -148,6 +148,8 @@ async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
         if is_quick:
             await reads.decoder.pace(weight)  # a request may have thousands of batches
     else:
+        if is_indexed and batch.compression:
+            await reads.decoder.pace(INLINE_BYTES_MAX // 8)  # decompressing is the cheaper part
         is_quick = not is_indexed or is_small(batch, INLINE_BYTES_MAX)
     if is_quick:
         return kafka_append(stream, batch, config)  # an indexed one is too small to need the check

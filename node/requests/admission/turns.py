@@ -68,6 +68,11 @@ class Turns:
         """Whether a request that came now would have to wait."""
         return self._left_us <= 0
 
+    @property
+    def is_overdrawn(self) -> bool:
+        """Whether so much work was charged that even a client that has the turn must yield."""
+        return self._left_us <= -DEBT_US_MAX
+
     async def take(self, share: Share, cost_us: int = REQUEST_US) -> None:
         """Wait for a turn."""
         until_us = share.until_us = max(share.until_us, self._clock_us - _CREDIT_US) + cost_us

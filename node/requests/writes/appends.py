@@ -41,6 +41,7 @@ from ....storage.batches.codec import CODECS
 from ....storage.errors import CorruptBatch, UnpacksTooLarge
 from ...stream_settings import RECORDS_MAX
 from ..admission.context import Context
+from ..admission.turns import TURN_US
 from ..problems import Problem, invalid
 from ..queries import INTEGER_MAX
 from .compression import INLINE_BYTES_MAX, compressed, compressed_inline
@@ -48,6 +49,8 @@ from .contents import Contents, contents_of
 
 _PLAIN_INLINE_BYTES_MAX: Final = 1024 * KiB
 """Largest uncompressed body checked on the event loop; decoding holds the GIL on any thread."""
+_ITEMS_PER_US: Final = 2
+"""Records or headers checked in a microsecond."""
 _ZEROS: Final = ("base_offset", "timestamp", "term", "index")
 
 
@@ -74,7 +77,7 @@ def small_append_of(context: Context, sent: Sent) -> Append | None:
     batch = _checked(context, sent.raw)
     config = context.stream_config(sent.stream)
     try:
-        contents = contents_of(batch, _inline_bytes_max(batch))
+        contents = _inline_contents(context, batch)
     except UnpacksTooLarge:
         return None
     return compressed_inline(config, _append(sent, batch, contents))
@@ -102,7 +105,7 @@ def _append(sent: Sent, batch: Batch, contents: Contents) -> Append:
 
 async def _contents_of(context: Context, batch: Batch) -> Contents:
     try:
-        return contents_of(batch, _inline_bytes_max(batch))
+        return _inline_contents(context, batch)
     except UnpacksTooLarge:
         pass
     limit = context.append_bytes_max
@@ -118,8 +121,12 @@ def _too_large(limit: int) -> Problem:
     return Problem("batch_too_large", detail, limit_bytes=limit)
 
 
-def _inline_bytes_max(batch: Batch) -> int:
-    return INLINE_BYTES_MAX if batch.codec else _PLAIN_INLINE_BYTES_MAX
+def _inline_contents(context: Context, batch: Batch) -> Contents:
+    """Check a small batch on the event loop, and charge the turn if that was much work."""
+    contents = contents_of(batch, INLINE_BYTES_MAX if batch.codec else _PLAIN_INLINE_BYTES_MAX)
+    if (cost_us := (batch.count + contents.headers) // _ITEMS_PER_US) > TURN_US:
+        context.turns.spend(cost_us)
+    return contents
 
 
 def _checked(context: Context, raw: bytes) -> Batch:

@@ -18,10 +18,11 @@ import msgspec
 from ....replication.state.dedupe import body_digest
 from ....storage.batches.batch import Batch
 from ....storage.batches.codec import codec_name, unpack
-from ....storage.batches.record import decode_rows, row_size
+from ....storage.batches.record import decode_rows, header_counts, row_size
 from ....storage.errors import CorruptBatch, UnpacksTooLarge
 from ....storage.filesystem import Buffer
 from ..problems import invalid
+from .header_limits import RECORD_HEADERS_MAX, check_header_counts, header_count
 
 _encoder: Final = msgspec.msgpack.Encoder()
 """An encoder that writes rows as `encode_rows` does, except for empty headers."""
@@ -38,10 +39,12 @@ class Contents(NamedTuple):
     digest: bytes
     keyless: int
     """Count of records without a key."""
+    headers: int
+    """Count of headers in all records."""
 
 
-_Found: TypeAlias = tuple[list[int], int, int | None]
-"""Each record's bytes of key, value and headers; how many have no key; the newest timestamp."""
+_Found: TypeAlias = tuple[list[int], int, int | None, int]
+"""Each record's size; the count of those without a key; the newest timestamp; the header count."""
 
 
 def contents_of(batch: Batch, bytes_max: int) -> Contents:
@@ -52,15 +55,16 @@ def contents_of(batch: Batch, bytes_max: int) -> Contents:
     try:
         body = unpack(batch.codec, batch.body, bytes_max)
         _check_count(batch, body)
-        sizes, keyless, newest = _of_bare_records(body, batch.count) or _of_any_records(body)
+        found = _of_bare_records(body, batch.count) or _of_any_records(body)
     except UnpacksTooLarge:
         raise
     except CorruptBatch as error:
         raise invalid("body", f"{codec_name(batch.codec)}: {error.reason}") from error
+    sizes, keyless, newest, headers = found
     if batch.max_timestamp != (newest or 0):
         wanted = f"wanted {newest or 0}, as the records say"
         raise invalid("max_timestamp", f"{wanted}; came {batch.max_timestamp}")
-    return Contents(max(sizes), newest, body_digest(body), keyless)
+    return Contents(max(sizes), newest, body_digest(body), keyless, headers)
 
 
 def _check_count(batch: Batch, body: Buffer) -> None:
@@ -98,7 +102,7 @@ def _of_bare_records(body: Buffer, count: int) -> _Found | None:
         keys = list(map(len, map(_key, rows)))
         shortest += _packed_bytes(keys)
         sizes = list(map(add, keys, sizes))
-    return (sizes, count if is_keyless else 0, None) if len(body) == shortest else None
+    return (sizes, count if is_keyless else 0, None, 0) if len(body) == shortest else None
 
 
 def _packed_bytes(lengths: list[int]) -> int:
@@ -110,17 +114,21 @@ def _packed_bytes(lengths: list[int]) -> int:
 
 def _of_any_records(body: Buffer) -> _Found:
     """Check any records. Raises CorruptBatch; Problem if the body is not in its canonical form."""
+    if len(body) > 2 * RECORD_HEADERS_MAX:
+        check_header_counts(header_counts(body))
     rows = decode_rows(body)
     keys, _, headers, stamps = zip(*rows, strict=True)
     given = [each for each in headers if each is not None]
     # Bytes are compared a hundred times as fast as views of them.
     if _encoder.encode(rows) != bytes(body) or not all(given):
         raise invalid("body", "these records are written in another way when they are packed")
+    count = 0
     if given:
+        count = check_header_counts([header_count(each) if each else 0 for each in headers])
         sizes = list(map(row_size, rows))
     else:
         sizes = [len(key or b"") + len(value or b"") for key, value, _, _ in rows]
-    return sizes, keys.count(None), _newest(stamps)
+    return sizes, keys.count(None), _newest(stamps), count
 
 
 def _newest(stamps: Sequence[int | None]) -> int | None:

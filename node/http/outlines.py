@@ -1,0 +1,65 @@
+"""Counting the records and headers of a large request body before it is decoded.
+
+msgspec checks the length of a JSON array only after it has decoded all items, and it holds the GIL
+meanwhile. An outline skips everything but the structure, in a fraction of the time and memory.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+from msgspec import Raw
+
+from ...storage.batches.record import packed_length
+from ..requests.problems import invalid
+from ..requests.writes.header_limits import check_header_counts
+from ..stream_settings import RECORDS_MAX
+
+_ABSENT: Final = Raw()
+
+
+class _Record(msgspec.Struct, gc=False):
+    headers: Raw = _ABSENT
+    header_list: Raw = _ABSENT
+
+
+class _Append(msgspec.Struct, gc=False):
+    records: Sequence[_Record]
+
+
+class _Body(msgspec.Struct, gc=False):
+    records: Sequence[_Record] = ()
+    appends: Sequence[_Append] = ()
+
+
+def check_outline(raw: bytes, is_json: bool) -> None:
+    """Refuse an append or transaction with too many records or headers. Raises Problem."""
+    try:
+        body = (msgspec.json.decode if is_json else msgspec.msgpack.decode)(raw, type=_Body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return  # the full decoder names the fault
+    if len(body.records) > RECORDS_MAX:
+        raise invalid("records", f"expected at most {RECORDS_MAX}, got {len(body.records)}")
+    parts = [body.records, *(part.records for part in body.appends)]
+    if (count := sum(map(len, parts))) > RECORDS_MAX:
+        raise invalid("appends", f"at most {RECORDS_MAX} records in all; came {count}")
+    headers = _json_headers if is_json else _msgpack_headers
+    check_header_counts([headers(record) for part in parts for record in part])
+
+
+def _msgpack_headers(record: _Record) -> int:
+    return max(packed_length(record.headers), packed_length(record.header_list))
+
+
+def _json_headers(record: _Record) -> int:
+    """Return a lower bound: a header has two strings, a pair of a list up to three."""
+    if not (record.headers or record.header_list):
+        return 0
+    return max(_strings(record.headers) // 2, _strings(record.header_list) // 3)
+
+
+def _strings(text: Raw) -> int:
+    unescaped = bytes(text).replace(b"\\\\", b"")
+    return (unescaped.count(b'"') - unescaped.count(b'\\"')) // 2
