@@ -31,8 +31,8 @@ def kafka_parts(batch: Batch, leader_epoch: int | None = None) -> tuple[Buffer, 
 
     Its leader epoch is the Raft term unless given. Raises CorruptBatch as `Batch.rows` does.
     """
-    body: Buffer = batch.body if batch.codec == CODEC_KAFKA else _made_of(batch)[0]
-    return _placed(batch, body, batch.term & _EPOCH_MASK if leader_epoch is None else leader_epoch)
+    epoch = batch.term & _EPOCH_MASK if leader_epoch is None else leader_epoch
+    return kafka_slice(batch, epoch, 0, math.inf)[0]
 
 
 def kafka_slice(
@@ -56,7 +56,7 @@ def _placed(batch: Batch, body: Buffer, leader_epoch: int) -> tuple[Buffer, Buff
 
 
 def _made_of(
-    batch: Batch, start: int = 0, bytes_max: float = math.inf, unpacked: Buffer | None = None
+    batch: Batch, start: int, bytes_max: float, unpacked: Buffer | None
 ) -> tuple[bytes, int]:
     """Return a Kafka batch of the records from `start` on that fit, and the offset of its end."""
     offsets, rows = batch.rows(unpacked)
