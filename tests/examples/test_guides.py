@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
+import sqlite3
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import date, timedelta
 from pathlib import Path
 
@@ -212,6 +213,28 @@ def test_the_index_and_query_examples_run_as_shown(cluster: CuteCluster) -> None
     (program,) = programs("docs/indexes.md")
     assert python(cluster, program) == "ann joined\nbob joined\neve full\n"
     type_session(cluster, "docs/indexes.md")
+
+
+def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> None:
+    read, copy, consume = programs("docs/global-order.md")
+    streams = ("orders-eu", "stock", "orders-us")
+    assert python(cluster, read) == "".join(f"{stream} 0 b'a pear'\n" for stream in streams)
+    for command, _ in commands("docs/global-order.md"):
+        assert run(cluster, ["sh", "-c", command]).count("a pear") == 3
+
+    log = cluster.client()
+    python(cluster, copy)
+    log.produce("orders-eu", "a plum")
+    python(cluster, copy)
+    python(cluster, copy)
+    with closing(sqlite3.connect("orders.db")) as database:
+        rows = database.execute("SELECT * FROM orders").fetchall()
+    assert rows == [("orders-eu", b"a pear"), ("orders-us", b"a pear"), ("orders-eu", b"a plum")]
+
+    log.create_stream("invoices")
+    with started(cluster, consume, Path("output")):
+        until(lambda: len(log.read("invoices")) >= 3)
+    assert [each.value for each in log.read("invoices")] == [b"for " + value for _, value in rows]
 
 
 def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
