@@ -10,7 +10,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Final, Self
 
-from ..client import Client, Forbidden
+from ..client import Client, Forbidden, LeaseLost
 from ..node.cli.local_cluster import HOST, NodePlace, ask
 from ..replication.partitions import whole_of
 from .local_node import LocalNode
@@ -72,7 +72,8 @@ class CuteCluster:
         self.close_clients()
         if self.is_harmed or len(self._working()) < len(NAMES):
             return False
-        with Client(self.urls) as log, suppress(Forbidden):  # immutable streams stay
+        # Immutable streams cannot be deleted, and a lease on the global order outlives its streams.
+        with Client(self.urls) as log, suppress(Forbidden, LeaseLost):
             for stream in log.streams():
                 if not stream.name.startswith("_") and whole_of(stream.name) == stream.name:
                     log.delete_stream(stream.name)

@@ -147,3 +147,9 @@ def test_nodes_end_with_the_process_that_started_them(tmp_path: Path) -> None:
         tests.kill()
     assert len(ports) == 3
     until(lambda: all(map(is_free, ports)))
+
+
+def test_a_cluster_with_a_lease_on_the_global_order_is_not_reused(tmp_path: Path) -> None:
+    with CuteCluster(tmp_path) as cluster:
+        cluster.client().lease("billing", "@orders-*", ttl_ms=60_000)
+        assert not cluster.clear()
