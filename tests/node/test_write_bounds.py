@@ -16,6 +16,7 @@ from cute_logger.common.units import MiB
 from cute_logger.node.http import bodies
 from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK
 from cute_logger.node.http.handlers import records
+from cute_logger.node.kafka.handlers import produce
 from cute_logger.node.requests.writes import appends, contents, header_limits
 from cute_logger.node.requests.writes.header_limits import APPEND_HEADERS_MAX, RECORD_HEADERS_MAX
 from cute_logger.replication.calls import sizes
@@ -25,6 +26,7 @@ from cute_logger.storage.batches.batch import BODY_BYTES_MAX
 from cute_logger.storage.batches.kafka_batch import _varint
 from cute_logger.storage.batches.record import decode_rows
 from support.door import RECEIPT, append, door
+from support.kafka import kafka as connected
 from support.kafka_batches import PACKED, kafka_batch
 
 from .conftest import Node
@@ -59,6 +61,22 @@ def calls(monkeypatch: pytest.MonkeyPatch, module: object, name: str) -> Counter
 
     monkeypatch.setattr(module, name, counted)
     return seen
+
+
+def calls_per_iteration(monkeypatch: pytest.MonkeyPatch, module: object, name: str) -> list[int]:
+    """Count the calls of a function in each iteration of the event loop that has any."""
+    runs, real, is_running = list[int](), getattr(module, name), asyncio.Event()
+
+    def counted(*args: object) -> object:
+        if not is_running.is_set():
+            is_running.set()
+            asyncio.get_running_loop().call_soon(is_running.clear)
+            runs.append(0)
+        runs[-1] += 1
+        return real(*args)
+
+    monkeypatch.setattr(module, name, counted)
+    return runs
 
 
 def test_the_default_size_limits_admit_fewer_headers_than_the_limits() -> None:
@@ -148,20 +166,25 @@ async def test_dense_compressed_frames_are_checked_in_separate_iterations_of_the
 ) -> None:
     await node.create("orders")
     dense = pack_rows([RecordRow(None, b"", named(10))] * 5_000, "zstd").with_stamp()
-    in_a_row, longest, loop = [], [0], asyncio.get_running_loop()
-
-    def counted(*args):
-        in_a_row.append(None)
-        longest[0] = max(longest[0], len(in_a_row))
-        loop.call_soon(in_a_row.clear)
-        return contents.contents_of(*args)
-
-    monkeypatch.setattr(appends, "contents_of", counted)
+    runs = calls_per_iteration(monkeypatch, appends, "contents_of")
     async with door(node.config.http) as end:
         await end.frame()
         end.send(b"".join(append(number, dense) for number in range(1, 9)))
         assert [(await end.frame()).kind for _ in range(8)] == [RECEIPT] * 8
-    assert longest == [1]
+    assert runs == [1] * 8
+
+
+async def test_a_produce_of_many_batches_yields_to_the_loop(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.create("s")
+    runs = calls_per_iteration(monkeypatch, produce, "parse_kafka_batch")
+    topics = [{"name": "s", "partitions": [{"index": 0, "records": [kafka_batch()]}] * 1_200}]
+    async with connected(node.config.http) as end:
+        (topic,) = (await end.ask("Produce", acks=-1, timeout_ms=60_000, topics=topics))["topics"]
+    offsets = [each["offset"] for each in topic["partitions"]]
+    assert offsets == sorted({*offsets})
+    assert max(runs) <= 500
 
 
 @pytest.mark.parametrize(("number", "headers"), [(1, 1_000_000), (1_000, 100), (1, 30_000)])

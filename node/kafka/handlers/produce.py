@@ -37,17 +37,22 @@ from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
 """Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
+_SLICE_BATCHES: Final = 500
+"""Batches of one request that are queued between two yields to the event loop."""
 _PAUSE_S: Final = 0.2
 """Delay of the answer to a throttled client, which slows down its retries."""
 
 
 async def produce(call: Call) -> Outcome:
     """Return once all batches are queued, in their order."""
-    produced = _Produced(call)
+    produced, count = _Produced(call), 0
     for topic in call.fields["topics"]:
         answers: list[Values] = []
         produced.topics.append({"name": topic["name"], "partitions": answers})
         for partition in topic["partitions"]:
+            count += 1
+            if not count % _SLICE_BATCHES:
+                await asyncio.sleep(0)
             answer = {"index": partition["index"]}
             answers.append(answer)
             produced.open += 1
