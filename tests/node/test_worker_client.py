@@ -109,8 +109,9 @@ class Unprintable(Exception):
     ids=["surrogate", "huge", "unprintable"],
 )
 async def test_any_exception_becomes_a_dead_letter(
-    log: AsyncClient, error: Exception, text: str
+    log: AsyncClient, error: Exception, text: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("ERROR", "cute_logger")  # pytest-xdist cannot send a log with a surrogate
     await log.produce("jobs", "bad")
     async with log.work("jobs", group="g", attempts=1, dead_letters="dead") as jobs:
         async for job in jobs:
