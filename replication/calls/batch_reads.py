@@ -74,7 +74,7 @@ class BatchReads:
     async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
         """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
-        if self._machine.has_unwritten_link:
+        if self._machine.backlog.has_unwritten_link:
             self._engine.background.persistence.write_now()  # ahead of the read, on its thread
         while True:
             try:

@@ -28,10 +28,9 @@ from ..errors import OffsetTrimmed, unknown_stream
 from ..open_jobs import JobInfo
 from ..search.parts import size_of
 from ..state.commands import OfferJobs, ReleaseLease, WorkJobs
-from ..state.group_work import jobs_name
 from ..state.groups import unknown_group
 from ..state.jobs.queue import JobQueue
-from ..state.machine import StateMachine
+from ..state.machine import StateMachine, jobs_name
 from ..state.stream import Stream
 from ..types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
 from .decoder import INLINE_WEIGHT, batch_weight

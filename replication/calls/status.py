@@ -226,7 +226,7 @@ class Status:
             machine.recent.hits,
             machine.recent.misses,
             background.compactor.is_passing,
-            len(machine.compactions),
+            len(machine.backlog.compactions),
             len(machine.groups),
             machine.groups.lag_max(machine.streams, now),
             machine.groups.jobs.counts(now),

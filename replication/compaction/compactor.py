@@ -2,7 +2,7 @@
 
     leader   due_pass → PassWork: which records stay? → the new segment, durable, under no name yet
                → CompactStream through the log → apply: the list of segments changes, at once
-    all      machine.compactions → RunWork: make the same of the same → compare → swap
+    all      machine.backlog.compactions → RunWork: make the same of the same → compare → swap
 
 The leader has its segment already and only puts it in its place. All steps are short jobs on the
 streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
@@ -39,7 +39,7 @@ from ..runtime import clock
 from ..runtime.runtime import WorkerThread
 from ..state.commands import CompactStream
 from ..state.compacted_run import CompactedRun
-from ..state.file_work import PendingRun
+from ..state.disk_backlog import PendingRun
 from ..state.segment_table import SegmentRow
 from ..state.stream import Stream
 from .fetched_segment import FetchedSegment
@@ -116,7 +116,9 @@ class Compactor:
         machine = self._machine
         waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
         links = [
-            (of, run.size_bytes) for of, run in waiting if run.side or machine.has_too_many_runs
+            (of, run.size_bytes)
+            for of, run in waiting
+            if run.side or machine.backlog.has_too_many_runs
         ]
         is_settling = any(isinstance(each.work, LinkWork) for each in self._drafts)
         if self._core.is_leader and machine.sides and not is_settling:
@@ -127,7 +129,7 @@ class Compactor:
             return None
         (stream_id, size), free_bytes = links[0], self._capacity.free_bytes or 0
         name = next(each.name for each in machine.streams.values() if each.id == stream_id)
-        return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.has_too_many_runs)
+        return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs)
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
         """Begin the next step if it is due.
@@ -141,7 +143,7 @@ class Compactor:
         self._step_began = now
         if (self._work or self._drafts) and self._capacity.is_critical():
             self._give_up_room(now)
-        if self._machine.compactions:
+        if self._machine.backlog.compactions:
             self._do_run()
             return
         self._forget_work()  # if there is any, its stream was deleted
@@ -179,7 +181,7 @@ class Compactor:
         self._measures.compacted_bytes += size
         now = clock.now()
         self._measures.compaction_s += now - self._step_began
-        if len(self._machine.compactions) > BEHIND_MAX:
+        if len(self._machine.backlog.compactions) > BEHIND_MAX:
             self._next_at = now
         else:
             pause_s = max(size, STEP_BYTES_MIN) / self._limits.compaction_bytes_per_s
@@ -194,7 +196,7 @@ class Compactor:
     def _first_runs(self) -> Iterator[PendingRun]:
         """Yield each stream's oldest pending run: only a stream's own runs have an order."""
         seen = set()
-        for stream_id, run in self._machine.compactions:
+        for stream_id, run in self._machine.backlog.compactions:
             if stream_id not in seen:
                 seen.add(stream_id)
                 yield stream_id, run
@@ -210,7 +212,9 @@ class Compactor:
     def _next_run(self) -> PendingRun | None:
         """Return the run under way, else the first that can be done; None if all wait for room."""
         work = self._work
-        if work is not None and any(run is work.run for _, run in self._machine.compactions):
+        if work is not None and any(
+            run is work.run for _, run in self._machine.backlog.compactions
+        ):
             return work.stream_id, work.run
         streams = {each.id: each for each in self._machine.streams.values()}
         for stream_id, run in self._first_runs():

@@ -15,7 +15,7 @@ from functools import partial
 from ...storage.folder import checkpoint
 from ..runtime import clock, memory
 from ..runtime.runtime import WorkerThread
-from ..state.file_work import Unwritten
+from ..state.disk_backlog import Unwritten
 from ..state.sections import Snapshot
 from ..state.stream import Stream
 from .work_context import WorkContext
@@ -103,20 +103,24 @@ class Persistence:
 
     def _write_if_due(self) -> None:
         machine, now = self._machine, clock.now()
-        if not (machine.unwritten or machine.created):
+        if not (machine.backlog.unwritten or machine.backlog.created):
             self.write_at = float("inf")  # the waiting batches went with their stream
             return
         if self.write_at == float("inf"):
             self.write_at = now + WRITE_DELAY_S
-        if machine.created or machine.unwritten_bytes >= WRITE_BYTES or now >= self.write_at:
+        if (
+            machine.backlog.created
+            or machine.backlog.unwritten_bytes >= WRITE_BYTES
+            or now >= self.write_at
+        ):
             self.write_now()
 
     def write_now(self) -> None:
         """Write all waiting batches in one job, so that a busy node writes large pieces."""
         self._writing, self.write_at = True, float("inf")
-        created, self._machine.created = self._machine.created, []
-        taken = self._machine.take_unwritten()
-        compacting = {stream_id for stream_id, _ in self._machine.compactions}
+        created, self._machine.backlog.created = self._machine.backlog.created, []
+        taken = self._machine.backlog.take_unwritten()
+        compacting = {stream_id for stream_id, _ in self._machine.backlog.compactions}
         job = partial(self._write, created, taken, compacting)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._written, taken))
 
@@ -130,19 +134,21 @@ class Persistence:
     def _written(self, taken: dict[int, Unwritten], done: Future[None]) -> None:
         self._writing = False
         done.result()
-        self._machine.written(taken)
+        self._machine.backlog.written(taken)
 
     # ---- checkpoints
 
     def _maybe_checkpoint(self) -> None:
         # A side stream goes when this node has settled its last link, which takes no entry.
-        has_changed = self._machine.applied_index != self._checkpoint_index or self._machine.deleted
+        has_changed = (
+            self._machine.applied_index != self._checkpoint_index or self._machine.backlog.deleted
+        )
         if self._checkpointing or not has_changed:
             return
         if clock.now() < self._no_checkpoint_until:
             return
-        if self._machine.dropped:
-            self._machine.dropped = False
+        if self._machine.backlog.dropped:
+            self._machine.backlog.dropped = False
             soon = clock.now() + self._limits.checkpoint_after_trim_s
             self._checkpoint_at = min(self._checkpoint_at, soon)
         if (former := self._former_members()) != self._former:
@@ -173,7 +179,7 @@ class Persistence:
         removes = not self.is_fetching  # a fetch asks for nothing that it has found here
         deleted: list[int] = []
         if removes:
-            deleted, self._machine.deleted = self._machine.deleted, []
+            deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
         job = partial(self._save, snapshot, deleted, removes=removes)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
@@ -208,7 +214,7 @@ class Persistence:
             self._forget_log()
         else:
             logger.warning("no room for a checkpoint", extra={"again_in_s": CHECKPOINT_AGAIN_S})
-            self._machine.deleted += deleted
+            self._machine.backlog.deleted += deleted
             self._no_checkpoint_until = clock.now() + CHECKPOINT_AGAIN_S
         then()
 

@@ -20,7 +20,7 @@ from ...storage.segments.names import SegmentName
 from ...storage.segments.offset_index import POSITION_MAX
 from ...storage.segments.store_pool import StorePool
 from ..runtime.descriptors import descriptor_shares
-from ..state.file_work import Unwritten
+from ..state.disk_backlog import Unwritten
 from .held import Held, kept_ends
 
 _CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)

@@ -137,19 +137,19 @@ def apply_all(recovered: Recovered) -> None:
     while machine.applied_index < wal.last_index:
         for entry in wal.load(machine.applied_index + 1, _READ_BYTES)():
             replay(machine, entry)
-        if machine.unwritten_bytes >= WRITE_BYTES:
+        if machine.backlog.unwritten_bytes >= WRITE_BYTES:
             write_applied(recovered)
 
 
 def write_applied(recovered: Recovered) -> None:
     """Write the applied batches to the streams' files."""
     machine, streams = recovered.machine, recovered.stream_files
-    for stream in machine.created:
+    for stream in machine.backlog.created:
         streams.create(stream.id)
-    machine.created.clear()
-    taken = machine.take_unwritten()
-    streams.write(taken, {stream_id for stream_id, _ in machine.compactions})
-    machine.written(taken)
+    machine.backlog.created.clear()
+    taken = machine.backlog.take_unwritten()
+    streams.write(taken, {stream_id for stream_id, _ in machine.backlog.compactions})
+    machine.backlog.written(taken)
 
 
 def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recovery) -> None:

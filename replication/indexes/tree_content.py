@@ -370,7 +370,7 @@ def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = No
         stream_id == stream.id
         and not run.side
         and (offset is None or run.base_offset <= offset < run.end_offset)
-        for stream_id, run in machine.compactions
+        for stream_id, run in machine.backlog.compactions
     )
 
 

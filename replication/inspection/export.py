@@ -42,7 +42,7 @@ def records(
     newest = dict[int, list[Batch]]()
     for entry in log_behind(folder, machine.applied_index, damages):
         replay(machine, entry)
-        for stream_id, unwritten in machine.take_unwritten().items():
+        for stream_id, unwritten in machine.backlog.take_unwritten().items():
             newest.setdefault(stream_id, []).extend(b for run in unwritten.runs for b in run)
     if name not in machine.streams:
         known = ", ".join(sorted(machine.streams))

@@ -56,7 +56,7 @@ def survey(folder: StoppedFolder) -> Survey:
         snapshot.restore(checkpoint.read(folder.files, path), machine)
     for entry in log_behind(folder, machine.applied_index, damages):
         replay(machine, entry)
-        machine.take_unwritten()
+        machine.backlog.take_unwritten()
     return Survey(
         folder.path,
         folder.mark.id if folder.mark is not None else None,

@@ -23,8 +23,8 @@ from ..raft.upstream import Peer
 from ..runtime import clock, descriptors, mapped, memory
 from ..snapshots import catchup
 from ..snapshots import source as snapshot_source
+from ..state import machine as machine_module
 from ..state.kafka import held
-from ..state.sides import side_work
 
 BOUNDS: list[tuple[Any, str, Any]] = [
     (leading, "BATCH_BYTES", 4 << 10),
@@ -40,7 +40,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
     (descriptors, "TREES_MAX", 2),
     (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
     (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
-    (side_work, "SEGMENT_BYTES_MAX", 600),
+    (machine_module, "SEGMENT_BYTES_MAX", 600),
 ]
 """Constants of the product, made so small that a few records reach them."""
 PAGE_FAULT_SHARE = 0.01

@@ -262,7 +262,9 @@ class Simulation:
         last = {process.core.journal.last_index for process in processes}
         applied = {process.core.applied_index() for process in processes}
         machines = [process.recovered.machine for process in processes]
-        written = not any(machine.unwritten_bytes or machine.compactions for machine in machines)
+        written = not any(
+            machine.backlog.unwritten_bytes or machine.backlog.compactions for machine in machines
+        )
         written &= not any(machine.sides.keys() - machine.held.side_ids() for machine in machines)
         written &= all(map(self._world.checks.ages.are_over, machines))
         is_raised = all(machine.feature_level == NEWEST_LEVEL for machine in machines)

@@ -250,7 +250,7 @@ def _crash(node: SimNode) -> None:
 
 def _has_written(node: SimNode, offset: int) -> bool:
     machine = node.process.recovered.machine if node.process is not None else None
-    if machine is None or STREAM not in machine.streams or machine.unwritten_bytes:
+    if machine is None or STREAM not in machine.streams or machine.backlog.unwritten_bytes:
         return False
     return machine.streams[STREAM].next_offset > offset
 

@@ -8,6 +8,16 @@ after a crash the write-ahead log brings them back.
 
 Deterministic: no clock, no randomness, no set order, no local setting takes part in a decision.
 Total: whatever a committed entry holds, the answer is a result or a refusal, never an exception.
+
+Large Kafka transactions go through three stages:
+
+    hold     batches go to a *side stream*: one per transaction and partition, which no name finds
+    commit   the partition gets a link (`storage/batches/link.py`) for each segment of the side
+    settle   a segment with the side's batches takes the link's place, as in a compaction
+
+To the disk, checkpoints, snapshots and repair a side is a stream like any other. It goes once no
+open transaction, link or pending run needs it. Pending runs differ from node to node, so no
+decision of apply depends on which sides exist.
 """
 
 from __future__ import annotations
@@ -16,14 +26,41 @@ from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import Any
 
+from msgspec.structs import replace
+
 from ...storage.batches.batch import build_batch
+from ...storage.batches.codec import CODEC_LINK
+from ...storage.batches.link import link_body
+from ..epochs import Epochs, FirstEpochs, Start
 from ..errors import (
+    BeyondHighWatermark,
+    InvalidRequest,
+    LeaseLost,
     Refused,
+    StreamExists,
+    StreamImmutable,
+    TooManyIndexes,
+    UnknownGroup,
+    unknown_index,
     unknown_stream,
 )
 from ..kafka_ids import kafka_base
+from ..levels import FIRST_LEVEL
+from ..limits import refusal as limit_refusal
+from ..partitions import partition_name, partitions_of, whole_of
+from ..patterns import is_order
 from ..raft.members import Config
-from ..types import Receipt, TransactionReceipt
+from ..types import (
+    CommitReceipt,
+    DoneJobs,
+    LeasedJobs,
+    LeaseGrant,
+    Receipt,
+    StreamConfig,
+    StreamInfo,
+    TakenJobs,
+    TransactionReceipt,
+)
 from . import settings as policy
 from .commands import (
     AcquireLease,
@@ -59,16 +96,21 @@ from .commands import (
     WorkJobs,
     decode_commands,
 )
+from .compacted_run import CompactedRun
 from .dedupe import Appended
-from .file_work import FileWork
-from .group_work import GroupWork
+from .disk_backlog import DiskBacklog
+from .groups import GroupTable
+from .index_definitions import INDEXES_MAX, IndexDefinition, refusal_to_replace
+from .jobs.queue import JobQueue, later
+from .kafka.held import HeldTable
 from .kafka.parts import Commit
-from .producers import KAFKA_EPOCH_MAX, TransactionState
+from .kafka.rosters import RosterTable
+from .order.positions import order_as_stream
+from .order.removals import Removals
+from .producers import KAFKA_EPOCH_MAX, ProducerTable, TransactionState
 from .recent import Recent
 from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt
-from .sides.side_work import SideWork
-from .stream import Stream
-from .stream_work import StreamWork
+from .stream import SEGMENT_BYTES_MAX, Link, Stream, describe
 from .tokens import TokenTable
 from .transactions import Transacted, TransactionTable, Trial
 
@@ -76,14 +118,48 @@ STEP_BACK_MS_MAX = 10_000
 """Largest lag of a new leader's clock for which a stream's stamps stand still instead of going
 back. Beyond it they do go back: a clock was wrong.
 """
+LINK_BYTES_MIN = 4 << 20
+"""Least size limit of a side's segments: their number bounds the time that a commit takes."""
 _NO_SIDES: Mapping[str, int] = MappingProxyType({})
 
 
-class StateMachine(SideWork):
-    """All of the replicated state."""
+class StateMachine:
+    """All of the replicated state, and a handler for each command that changes it.
+
+    Nodes that have applied the same entries have the same state. Only `backlog`, `recent` and
+    `changed` are local to a node, and no handler's result depends on them. The tables (groups,
+    producers, open transactions, tokens) enforce their own rules; a handler finds what a command
+    names, and updates the tables that it affects.
+    """
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
-        super().__init__(recent, unwritten_bytes_max)
+        self.recent = recent
+        self.backlog = DiskBacklog(recent, unwritten_bytes_max)
+        self.streams: dict[str, Stream] = {}
+        self.sides: dict[int, Stream] = {}
+        """The side streams of large transactions, by id."""
+        self.feature_level = FIRST_LEVEL
+        """The level that bounds what apply does and the leader proposes (`levels.py`)."""
+        self.log_time = 0
+        """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
+        self.groups = GroupTable()
+        self.rosters = RosterTable()
+        self.producers = ProducerTable()
+        self.changed: set[str] = set()
+        """Names of streams, and `jobs_name`s, that changed since the engine last woke readers."""
+        self.cluster_id: str | None = None
+        self.next_stream_id = 1
+        self.first_epochs = FirstEpochs()
+        self.append_bytes_max = policy.APPEND_BYTES
+        """Limit of an append or a transaction. It never falls, or a repeat might be refused."""
+        self.next_index_id = 1
+        self.index_changes = 0
+        """Counter that rises whenever a secondary index or a stream comes or goes."""
+        self.removals = Removals()
+        self.held = HeldTable(
+            self.streams, self.producers, self.rosters, self._write_aside, self._note_unused_sides
+        )
+        self._has_unused_sides = False
         self.applied_index = 0
         self.applied_term = 0
         self.members: Config | None = None
@@ -110,6 +186,10 @@ class StateMachine(SideWork):
             self.forget_unused_sides()
         return results
 
+    def ready(self) -> bool:
+        """Return whether more may be applied, or False if too much waits for the disk."""
+        return not self.backlog.is_full
+
     def settle(self, index: int, config: Config) -> None:
         """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
         self.members, self.members_index = config, index
@@ -126,6 +206,21 @@ class StateMachine(SideWork):
         for name, stream in self.streams.items():
             epoch = self.first_epochs.of(name, timestamp)
             stream.epochs = stream.epochs.forked(term, epoch, stream.next_offset)
+
+    def set_feature_level(self, level: int) -> None:
+        self.feature_level = self.groups.feature_level = self.producers.feature_level = level
+
+    def load_stream(self, stream: Stream, *, is_side: bool) -> None:
+        if is_side:
+            self.sides[stream.id] = stream
+        else:
+            self.streams[stream.name] = stream
+
+    def with_sides(self) -> list[Stream]:
+        """Return everything that has files: the streams, then the side streams."""
+        return [*self.streams.values(), *self.sides.values()]
+
+    # ---- appends and transactions
 
     def repeat_of(self, command: Command) -> FirstReceipt | Refused | None:
         """Return the answer to `command` if it repeats or clashes with an earlier one."""
@@ -183,9 +278,7 @@ class StateMachine(SideWork):
         begins_segment = stream.add(batch, at, index if self.feature_level >= 6 else 0)
         if begins_segment:
             self._drop(stream)
-        self.recent.add(stream.id, batch)
-        self.unwritten[stream.id].add(batch, begins_segment=begins_segment)
-        self.unwritten_bytes += batch.size
+        self.backlog.add(stream, batch, begins_segment=begins_segment)
         self.changed.add(stream.name)
         appended = Appended(
             batch.base_offset, batch.span, timestamp, term, index, command.digest, at, epoch
@@ -227,11 +320,178 @@ class StateMachine(SideWork):
             self.producers.mark(command.producer, TransactionState.COMMITTED, self.log_time)
         return transaction_receipt(command, done, self.cluster_id, duplicate=False)
 
+    # ---- streams and secondary indexes
+
+    def _create_stream(
+        self, command: CreateStream, index: int, term: int
+    ) -> tuple[StreamInfo, bool] | Refused:
+        if whole_of(command.name) != command.name:
+            return _only_whole(command.name)
+        stream = self.streams.get(command.name)
+        if stream is not None:
+            there = len(partitions_of(self.streams, command.name))
+            if stream.config == command.config and command.partitions in (None, there):
+                return describe(stream), False
+            what = "config" if stream.config != command.config else f"number of partitions, {there}"
+            return StreamExists(
+                f"stream {command.name} exists with another {what}", stream=command.name
+            )
+        for number in range(command.partitions or 1):
+            self._begin(
+                partition_name(command.name, number), command.config, term, command.timestamp
+            )
+        return describe(self.streams[command.name]), True
+
+    def _begin(self, name: str, config: StreamConfig, term: int, timestamp: int) -> None:
+        stream = Stream(self.next_stream_id, name, config, self.cluster_id)
+        if self.feature_level >= 6:
+            stream.epochs = Epochs((Start(term, self.first_epochs.of(name, timestamp), 0),))
+            self._make_room(config)
+        self.next_stream_id += 1
+        self.streams[name] = stream
+        self.backlog.created.append(stream)
+        self.index_changes += 1
+
+    def _make_room(self, config: StreamConfig) -> None:
+        self.append_bytes_max = max(self.append_bytes_max, policy.append_bytes(config))
+
+    def _add_partitions(self, command: AddPartitions, index: int, term: int) -> int | Refused:
+        """Add partitions, and return their number."""
+        names = partitions_of(self.streams, command.name)
+        if not names:
+            return unknown_stream(command.name)
+        if command.partitions < len(names):
+            detail = f"stream {command.name} has {len(names)} partitions, and keeps them"
+            return InvalidRequest(detail, field="partitions")
+        config = self.streams[command.name].config
+        for number in range(len(names), command.partitions):
+            self._begin(partition_name(command.name, number), config, term, command.timestamp)
+        return command.partitions
+
     def _delete(self, command: DeleteStream, index: int, term: int) -> Refused | None:
         refusal = self._delete_stream(command, index, term)
         self.held.lose_without_stream()
         self._note_unused_sides()
         return refusal
+
+    def _delete_stream(self, command: DeleteStream, index: int, term: int) -> Refused | None:
+        stream = self.streams.get(command.name)
+        if stream is None:
+            return unknown_stream(command.name)
+        if whole_of(command.name) != command.name:
+            return _only_whole(command.name)
+        if policy.is_immutable(stream.config):
+            return StreamImmutable(f"stream {command.name} is immutable: it is never deleted")
+        for name in partitions_of(self.streams, command.name):
+            stream = self.streams.pop(name)
+            if self.feature_level >= 6:
+                self.first_epochs.note_deleted(name, stream.epochs.of(term), command.timestamp)
+                self.removals.note_deletion(stream, index)
+            self.producers.forget_stream(stream.id)
+            self.groups.forget_stream(stream.name)
+            self.backlog.delete(stream)
+            self.index_changes += 1
+            self.changed.add(stream.name)
+        return None
+
+    def _alter_stream(self, command: AlterStream, index: int, term: int) -> StreamInfo | Refused:
+        stream = self.streams.get(command.name)
+        if stream is None:
+            return unknown_stream(command.name)
+        if whole_of(command.name) != command.name:
+            return _only_whole(command.name)
+        kept = policy.forbidden_change(stream.config, command.changes)
+        if kept is not None:
+            detail = f"stream {command.name} is immutable: {kept} stays"
+            return StreamImmutable(detail, field=f"config.{kept}")
+        wrong = policy.contradiction({**stream.config, **command.changes})
+        if wrong is not None:
+            return InvalidRequest(f"{wrong[0]}: {wrong[1]}", field=f"config.{wrong[0]}")
+        for name in partitions_of(self.streams, command.name):
+            self.streams[name].alter(
+                command.changes, self.log_time, remembers=self.feature_level >= 6
+            )
+        if self.feature_level >= 6:
+            self._make_room(stream.config)
+        return describe(stream)
+
+    def _create_index(
+        self, command: CreateIndex, index: int, term: int
+    ) -> tuple[IndexDefinition, bool] | Refused:
+        """Define a secondary index; return it, and whether there was none of that name."""
+        stream = self.streams.get(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        known = stream.indexes.get(command.name)
+        if known is not None and (known.kind, known.on) == (command.kind, command.on):
+            return known, False
+        if self.feature_level >= 6 and not command.replaces:
+            refusal = refusal_to_replace(command.stream, command.name, known, command.on)
+            if refusal is not None:
+                return refusal
+        if known is None and len(stream.indexes) >= INDEXES_MAX:
+            refused = limit_refusal(
+                "indexes", self.feature_level, {"stream": command.stream}, kind=TooManyIndexes
+            )
+            refused.facts["field"] = "index"
+            return refused
+        definition = IndexDefinition(self.next_index_id, command.kind, command.on)
+        self.next_index_id += 1
+        stream.indexes[command.name] = definition
+        self.index_changes += 1
+        return definition, known is None
+
+    def _drop_index(self, command: DropIndex, index: int, term: int) -> Refused | None:
+        stream = self.streams.get(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        if stream.indexes.pop(command.name, None) is None:
+            return unknown_index(command.stream, command.name)
+        self.index_changes += 1
+        return None
+
+    # ---- trims, segments and compaction
+
+    def _trim_stream(self, command: TrimStream, index: int, term: int) -> int | Refused:
+        stream = self.streams.get(command.name)
+        if stream is None or command.stream_id not in (None, stream.id):
+            return unknown_stream(command.name)
+        if policy.is_immutable(stream.config) and command.before > stream.log_start_offset:
+            return StreamImmutable(f"stream {command.name} is immutable: it keeps its records")
+        if command.before > stream.next_offset:
+            return BeyondHighWatermark(
+                f"offset {command.before} does not exist yet",
+                log_start_offset=stream.log_start_offset,
+                high_watermark=stream.next_offset,
+            )
+        if command.before > stream.log_start_offset:
+            if self.feature_level >= 6:
+                self.removals.note_trim(stream, command.before, index)
+            for group in self.groups.note_trim(stream, command.before):
+                self.changed.add(jobs_name(group, stream.name))
+            stream.log_start_offset = command.before
+            self._drop(stream, keeps_newest=self.feature_level < 2)
+            self.backlog.trim(stream)
+        return stream.log_start_offset
+
+    def _drop(self, stream: Stream, *, keeps_newest: bool = True) -> None:
+        if stream.segments.drop_below(stream.log_start_offset, keeps_newest=keeps_newest):
+            self.backlog.dropped = True
+        # A link's segment is never the newest, so `keeps_newest` does not keep it.
+        while stream.links and stream.links[0].end_offset <= stream.log_start_offset:
+            del stream.links[0]
+            self._note_unused_sides()
+
+    def _end_segment(self, command: EndSegment, index: int, term: int) -> bool:
+        stream = self.streams.get(command.name)
+        if stream is None or not stream.end_segment(command.stream_id, command.end_offset):
+            return False
+        self.backlog.end_segment(stream)
+        return True
+
+    def _seal(self, stream: Stream) -> None:
+        if stream.segments.end():
+            self.backlog.end_segment(stream)
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
         """Replace the run's segments; False if they changed since the leader looked at them."""
@@ -247,10 +507,141 @@ class StateMachine(SideWork):
                 return False
             if not stream.segments.replace(command.run):
                 return False
-            self.compactions.append((stream.id, command.run))
+            self.backlog.compactions.append((stream.id, command.run))
             self._drop(stream)
         stream.cleaned(command.cleaned_until, self.log_time)
         return True
+
+    def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
+        """Note that a stream's files have undergone the runs that are `done`.
+
+        Those runs no longer hold up trims of the files, or the removal of side streams.
+        """
+        self.backlog.compacted(stream_id, done)
+        for stream in self.streams.values():
+            if stream.id == stream_id:
+                self.backlog.trim(stream)
+        self.forget_unused_sides()
+
+    # ---- groups
+
+    def _lease_time(self, command: Command) -> int:
+        """Return the time of `command` by which leases are measured."""
+        return command.timestamp if self.feature_level < 2 else self.log_time
+
+    def positioned(self, name: str) -> Stream | None:
+        """Return the stream that a group's position names; for the one order, a stand-in."""
+        if is_order(name) and self.feature_level >= 6:
+            return order_as_stream(name, self.applied_index, self.cluster_id)
+        return self.streams.get(name)
+
+    def _commit(self, command: CommitOffset, index: int, term: int) -> CommitReceipt | Refused:
+        stream = self.positioned(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        self.groups.tick(self._lease_time(command))
+        refusal = stream.refusal_of_commit(command, term)
+        refusal = refusal or self.groups.refusal_of(command, stream.next_offset)
+        refusal = self.rosters.refusal_of(command.group, command.committer) or refusal
+        return refusal or self.groups.commit(command, stream, index, term)
+
+    def _acquire(self, command: AcquireLease, index: int, term: int) -> LeaseGrant | Refused:
+        stream = self.positioned(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        self.groups.tick(self._lease_time(command))
+        return self.groups.acquire(command, stream, index, term)
+
+    def _release(self, command: ReleaseLease, index: int, term: int) -> Refused | None:
+        if self.positioned(command.stream) is None:
+            return unknown_stream(command.stream)
+        self.groups.tick(self._lease_time(command))
+        return self.groups.release(command)
+
+    def _delete_group(self, command: DeleteGroup, index: int, term: int) -> Refused | None:
+        self.groups.tick(self._lease_time(command))
+        if self.rosters.has_members(command.name):
+            return LeaseLost(f"the group {command.name} has consumers: stop them first")
+        refusal = self.groups.delete(command.name)
+        if isinstance(refusal, UnknownGroup | None) and self.rosters.forget(command.name):
+            return None
+        return refusal
+
+    def _put_group(self, command: PutGroup, index: int, term: int) -> Refused | None:
+        return self.rosters.put(command)
+
+    def _forget_offset(self, command: ForgetOffset, index: int, term: int) -> Refused | None:
+        self.groups.tick(self._lease_time(command))
+        return self.groups.forget(command.group, command.stream)
+
+    # ---- jobs
+
+    def _offer_jobs(self, command: OfferJobs, index: int, term: int) -> int | Refused:
+        """Take the offered records in, and return how far the group has read the stream."""
+        stream = self.streams.get(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        self.groups.tick(self.log_time)
+        queue = stream.refusal_if_not(command.stream_id) or self.groups.queue(command.group, stream)
+        if isinstance(queue, Refused):
+            return queue
+        room = self.groups.jobs.room(queue, self.feature_level)
+        queue.offer(command, room, self.groups.time_ms)
+        self._worked(command.group, stream, queue, command.timestamp)
+        return queue.read_to
+
+    def _work_jobs(self, command: WorkJobs, index: int, term: int) -> TakenJobs | Refused:
+        stream = self.streams.get(command.stream)
+        if stream is None:
+            return unknown_stream(command.stream)
+        self.groups.tick(self.log_time)
+        queue = self.groups.queue(command.group, stream)
+        if isinstance(queue, Refused):
+            return queue
+        now, lost = self.groups.time_ms, []
+        until = later(now, command.ttl_ms)
+        for done in command.done:
+            lost += queue.finish(done)
+        for kept in command.kept:
+            lost += queue.keep(kept, until)
+        for begun in command.begun:
+            lost += queue.begin(begun)
+        for returned in command.returned:
+            queue.give_back(returned, later(now, returned.delay_ms))
+        queue.look(now)
+        lease = self.groups.next_lease()
+        has_suspects = self.feature_level >= 6
+        jobs = queue.take(command, lease, now, until, has_suspects=has_suspects)
+        self._worked(command.group, stream, queue, command.timestamp)
+        return TakenJobs(
+            command.group,
+            stream.name,
+            lease if jobs else None,
+            command.ttl_ms,
+            [(offset, job.attempts) for offset, job in jobs.items()],
+            lost,
+            queue.done_to,
+            term,
+            index,
+            [offset for offset, job in jobs.items() if job.doubt] if has_suspects else None,
+        )
+
+    def _finish_jobs(self, parts: list[DoneJobs], timestamp: int) -> None:
+        """Finish the jobs of a transaction that has passed its trial."""
+        for part in parts:
+            queue = self.groups.jobs.find(part.group, part.stream)
+            if queue is not None:
+                queue.finish(LeasedJobs(part.lease, part.offsets))
+                self._worked(part.group, self.streams[part.stream], queue, timestamp)
+
+    def _worked(self, group: str, stream: Stream, queue: JobQueue, timestamp: int) -> None:
+        """Move the group's offset with its queue, and wake the workers that wait for jobs."""
+        queue.look(self.groups.time_ms)
+        self.groups.worked(group, stream.name, queue, timestamp)
+        if queue.has_news():
+            self.changed.add(jobs_name(group, stream.name))
+
+    # ---- producers and Kafka transactions
 
     def _register(
         self, command: RegisterProducer, index: int, term: int
@@ -289,11 +680,76 @@ class StateMachine(SideWork):
             return self._transact(ended.command, index, term, ended.sides)
         return ended
 
+    # ---- side streams of large Kafka transactions
+
+    def _write_aside(self, side_id: int | None, append: AppendBatch, index: int, term: int) -> int:
+        """Append a batch to a side stream, or to a new one; return the side's id."""
+        if side_id is None:
+            side_id, self.next_stream_id = self.next_stream_id, self.next_stream_id + 1
+            wanted = self.streams[append.stream].number("segment.bytes", SEGMENT_BYTES_MAX)
+            size = min(max(wanted, LINK_BYTES_MIN), SEGMENT_BYTES_MAX)
+            config: StreamConfig = {"segment.bytes": size}
+            self.sides[side_id] = Stream(side_id, f"{append.stream}#{side_id}", config)
+            self.backlog.created.append(self.sides[side_id])
+        self.write(self.sides[side_id], append, index, term)
+        self.changed.discard(self.sides[side_id].name)  # it may match a waiting reader's pattern
+        return side_id
+
+    def _link(self, side_id: int, summary: AppendBatch, index: int, term: int) -> Appended:
+        """Append all records of a side stream to their stream, without moving a byte of them."""
+        stream, written = self.streams[summary.stream], []
+        for row in self.sides[side_id].segments:
+            body = link_body(side_id, row.base_offset)
+            end_offset = stream.next_offset + row.count
+            stream.links.append(Link(stream.next_offset, end_offset, side_id, row.size_bytes))
+            link = replace(summary, body=body, count=row.count, codec=CODEC_LINK)
+            self._seal(stream)
+            written.append(self.write(stream, link, index, term))
+        self._seal(stream)  # only a sealed segment can be replaced
+        self.backlog.has_unwritten_link = True
+        return replace(written[0], count=summary.count)
+
+    def _settle_link(self, stream: Stream, run: CompactedRun) -> bool:
+        """Replace the stream's oldest link; return False if the run is not that of this link."""
+        link = Link(run.base_offset, run.end_offset, run.side, run.size_bytes)
+        if stream.links[:1] != [link] or not stream.segments.replace(run):
+            return False
+        del stream.links[0]
+        self.backlog.compactions.append((stream.id, run))
+        return True
+
+    def _note_unused_sides(self) -> None:
+        self._has_unused_sides = True
+
+    def needed_sides(self) -> set[int]:
+        """Return the ids of the sides of open transactions, links and pending runs."""
+        linked = {link.side for stream in self.streams.values() for link in stream.links}
+        return (
+            self.held.side_ids()
+            | linked
+            | {run.side for _, run in self.backlog.compactions if run.side}
+        )
+
+    def forget_unused_sides(self) -> None:
+        """Have the side streams removed that nothing needs.
+
+        Call it between commands only: a commit drops its transaction before it makes the links.
+        """
+        self._has_unused_sides = False
+        needed = self.needed_sides() if self.sides else set()
+        for side_id in [each for each in self.sides if each not in needed]:
+            self.backlog.delete(self.sides.pop(side_id))
+            self.backlog.dropped = True
+
+    # ---- tokens
+
     def _create_token(self, command: CreateToken, index: int, term: int) -> Refused | None:
         return self.tokens.create(command.token, command.timestamp, self.feature_level)
 
     def _delete_token(self, command: DeleteToken, index: int, term: int) -> Refused | None:
         return self.tokens.delete(command.name)
+
+    # ---- the cluster: its id, log time and feature level
 
     def _init_cluster(self, command: InitCluster, index: int, term: int) -> str:
         if self.cluster_id is None:
@@ -317,7 +773,7 @@ class StateMachine(SideWork):
             if stream.log_start_offset == stream.next_offset:
                 # Level 1 keeps the newest segment even if all its records are trimmed.
                 self._drop(stream, keeps_newest=False)
-                self._trim_files(stream)
+                self.backlog.trim(stream)
 
     def _raise_level(self, command: RaiseLevel, index: int, term: int) -> int:
         if self.feature_level < 2 <= command.level:
@@ -329,35 +785,59 @@ class StateMachine(SideWork):
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level
 
+    def _raise_streams(self, timestamp: int) -> None:
+        """Give the streams what they lack for feature level 6."""
+        for name, stream in self.streams.items():
+            self._make_room(stream.config)
+            # A new cluster is at level 1 until all its nodes are there. Only at 5 have Kafka's
+            # clients committed epochs, which must stay.
+            if self.feature_level < 5:
+                stream.epochs = Epochs((Start(0, self.first_epochs.of(name, timestamp), 0),))
+
+    def bound_indexes(self, index: int) -> None:
+        """Take `index` for the newest Raft index of the segments from below feature level 6."""
+        for stream in self.streams.values():
+            stream.segments.bound_indexes(index)
+
     _HANDLERS: dict[type[Command], Callable[..., Any]] = {  # noqa: RUF012
         AppendBatch: _append,
-        CreateStream: StreamWork._create_stream,
+        CreateStream: _create_stream,
         DeleteStream: _delete,
         RegisterProducer: _register,
         InitCluster: _init_cluster,
         RaiseLevel: _raise_level,
         Tick: _tick,
-        TrimStream: StreamWork._trim_stream,
-        AlterStream: StreamWork._alter_stream,
-        CommitOffset: GroupWork._commit,
-        AcquireLease: GroupWork._acquire,
-        ReleaseLease: GroupWork._release,
-        DeleteGroup: GroupWork._delete_group,
+        TrimStream: _trim_stream,
+        AlterStream: _alter_stream,
+        CommitOffset: _commit,
+        AcquireLease: _acquire,
+        ReleaseLease: _release,
+        DeleteGroup: _delete_group,
         Transact: _transact,
         CompactStream: _compact,
-        CreateIndex: StreamWork._create_index,
-        DropIndex: StreamWork._drop_index,
+        CreateIndex: _create_index,
+        DropIndex: _drop_index,
         CreateToken: _create_token,
         DeleteToken: _delete_token,
-        EndSegment: FileWork._end_segment,
-        OfferJobs: GroupWork._offer_jobs,
-        WorkJobs: GroupWork._work_jobs,
-        AddPartitions: StreamWork._add_partitions,
+        EndSegment: _end_segment,
+        OfferJobs: _offer_jobs,
+        WorkJobs: _work_jobs,
+        AddPartitions: _add_partitions,
         MarkTransaction: _mark_transaction,
-        ForgetOffset: GroupWork._forget_offset,
-        PutGroup: GroupWork._put_group,
+        ForgetOffset: _forget_offset,
+        PutGroup: _put_group,
         HoldBatch: _hold_batch,
         HoldOffsets: _hold_offsets,
         RefuseParts: _refuse_parts,
         EndTransaction: _end_transaction,
     }
+
+
+def jobs_name(group: str, stream: str) -> str:
+    """Return the name under which a group's workers wait; no stream has such a name."""
+    return f"{group}/{stream}"
+
+
+def _only_whole(name: str) -> InvalidRequest:
+    detail = f"{name}: partitions are made, altered and deleted with their stream, {whole_of(name)}"
+    return InvalidRequest(detail, field="stream")

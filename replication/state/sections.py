@@ -168,7 +168,7 @@ class Snapshot:
         )
         self._level = machine.feature_level
         runs = defaultdict[int, list[CompactedRun]](list)
-        for stream_id, run in machine.compactions:
+        for stream_id, run in machine.backlog.compactions:
             runs[stream_id].append(run)
         self._streams = [
             _stream_row(stream, runs.get(stream.id, []), is_side=stream.id in machine.sides)
@@ -257,7 +257,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             if section.name in machine.streams or section.id in logs:
                 raise BadCheckpoint(f"stream {section.name} is there twice")
             machine.load_stream(_stream(section, machine.cluster_id), is_side=section.is_side)
-            machine.compactions += [(section.id, run) for run in section.compactions]
+            machine.backlog.compactions += [(section.id, run) for run in section.compactions]
             logs[section.id] = _log_state(section)
         elif isinstance(section, KeyRows):
             keys.setdefault(section.stream, []).extend(section.rows)

@@ -42,7 +42,7 @@ async def compacted(start_node: Any) -> Any:
     def is_done() -> bool:
         machine = node.replica._engine.machine
         is_due = pass_over(machine.streams["state"], 0) is not None
-        return not is_due and not machine.compactions
+        return not is_due and not machine.backlog.compactions
 
     await node.until(is_done)
     return node

@@ -80,7 +80,7 @@ async def compact(node: Any, log: AsyncClient) -> None:
     machine = node.replica._engine.machine
     state = machine.streams["o-state"]
     await node.until(
-        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.compactions)
+        lambda: state.cleaned_until and not (pass_over(state, 2**62) or machine.backlog.compactions)
     )
 
 

@@ -186,7 +186,7 @@ async def test_files_that_are_done_with_here_stay_for_a_snapshot_that_names_them
     till = await leader.producers.register("till", is_kafka=True, timeout_s=60)
     await leader.held.hold(till, 0, large, timeout_s=60)
     await leader.held.end(till, commits=True, is_begun=True, timeout_s=60)
-    await until(lambda: leader._engine.machine.compactions, "the link's run")
+    await until(lambda: leader._engine.machine.backlog.compactions, "the link's run")
     if trims:
         await leader.writes.trim("s", 1, timeout_s=60)
     known = await stop(cluster, away)
@@ -199,7 +199,7 @@ async def test_files_that_are_done_with_here_stay_for_a_snapshot_that_names_them
         await cluster.start(away)
         engine = cluster.running[away]._engine
         settling.append(engine.recovered.stream_files)
-        await until(lambda: engine.machine.deleted, "the side to be settled")
+        await until(lambda: engine.machine.backlog.deleted, "the side to be settled")
     await until(lambda: kept_back, "the files to be compared")
     saved = asyncio.Event()
     engine.background.persistence.checkpoint(saved.set)

@@ -180,12 +180,12 @@ def test_an_entry_changes_the_list_at_once_and_the_files_wait(applied: Applied) 
     machine = applied.machine
     assert applied(compacts(machine, 0, 1, end=2)) is True
     assert [row.name for row in machine.streams["s"].segments.rows()] == [(0, 1), (2, 0)]
-    assert [each[0] for each in machine.compactions] == [machine.streams["s"].id]
+    assert [each[0] for each in machine.backlog.compactions] == [machine.streams["s"].id]
     assert applied(compacts(machine, 0, 1, end=2)) is False, "a second time"
     assert applied(compacts(machine, end=0, cleaned=2)) is True
     assert machine.streams["s"].cleaned_until == 2
     applied(DeleteStream("s", applied.now))
-    assert not machine.compactions
+    assert not machine.backlog.compactions
 
 
 def test_a_stream_that_is_not_compacted_any_more_stays_as_it_is(applied: Applied) -> None:
@@ -208,7 +208,7 @@ def test_a_checkpoint_keeps_what_waits_to_be_done(applied: Applied) -> None:
         sections = list(taken.sections({stream_id: state}))
         other = StateMachine(Recent(0), 0)
         assert snapshot.restore(sections, other) == {stream_id: state}
-        assert len(other.compactions) == waiting
+        assert len(other.backlog.compactions) == waiting
         assert other.streams["s"].segments.rows() == machine.streams["s"].segments.rows()
     wrong = LogState(0, 3, ((0, 150), extents[2]), (seam._replace(bridge=DIGEST),))
     with pytest.raises(AssertionError, match="not cut"):

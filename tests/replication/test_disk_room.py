@@ -16,7 +16,7 @@ from cute_logger.replication.disk import capacity
 from cute_logger.replication.disk import checkpoints as persistence
 from cute_logger.replication.errors import DiskFull
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.state import file_work
+from cute_logger.replication.state import disk_backlog
 from cute_logger.replication.state.kafka import held
 from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
@@ -157,7 +157,7 @@ async def with_link(
 ) -> tuple[Cluster, Replica]:
     """Return a cluster, and its node without room for a link in `s`: a follower if it has any."""
     monkeypatch.setattr(held, "MEMORY_BYTES", 100)
-    monkeypatch.setattr(file_work, "COMPACTIONS_MAX", 2)
+    monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     monkeypatch.setattr(capacity, "LOOK_S", 0.05)
     monkeypatch.setattr(replica, "LOOK_S", 0.05)
     monkeypatch.setattr(alarms, "PATIENCE_S", 0.1)
@@ -199,12 +199,14 @@ async def test_a_link_without_room_holds_up_only_its_stream_and_the_log_says_so(
 ) -> None:
     cluster, node = await with_link(make_cluster, disks, monkeypatch, 3)
     leader, machine = await cluster.leader(), node._engine.machine
-    await until(lambda: machine.compactions and not leader._engine.machine.sides, "the link's run")
+    await until(
+        lambda: machine.backlog.compactions and not leader._engine.machine.sides, "the link's run"
+    )
     await leader.writes.create_stream("t", {}, timeout_s=60)
     await compact(cluster, "t", 3)
     await until(lambda: node.status.vitals().measures.compactions >= 3, "the other stream's runs")
     assert await cluster.values(node.id) == [bytes(LINK_BYTES)]
-    assert machine.compactions[0][1].side
+    assert machine.backlog.compactions[0][1].side
     told = await until(lambda: alarm(caplog, WAITS), "the alarm")
     assert (told["node"], told["stream"]) == (node.id, "s")
     assert told["free_bytes"] <= LINK_BYTES < told["needed_bytes"]
@@ -217,7 +219,7 @@ async def test_a_link_without_room_holds_up_only_its_stream_and_the_log_says_so(
     disks.free = {}
     machine = cluster.running[node.id]._engine.machine
     assert (await cluster.values(node.id))[0] == bytes(LINK_BYTES)
-    await until(lambda: not (machine.compactions or machine.sides), "all runs to be done")
+    await until(lambda: not (machine.backlog.compactions or machine.sides), "all runs to be done")
 
 
 async def test_a_leader_without_room_to_settle_says_so_and_goes_on_later(

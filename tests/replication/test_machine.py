@@ -221,13 +221,13 @@ def test_replicas_fed_the_same_entries_hold_the_same_bytes(applied: Applied) -> 
     for feed in (applied, other):
         feed.append(b"a", b"b", key="k")
         feed.append(b"c", timestamp=5)
-    assert applied.machine.unwritten[1].runs == other.machine.unwritten[1].runs
+    assert applied.machine.backlog.unwritten[1].runs == other.machine.backlog.unwritten[1].runs
 
 
 def test_each_batch_carries_the_digest_of_the_one_before(applied: Applied) -> None:
     for value in (b"a", b"b", b"c"):
         applied.append(value)
-    batches = itertools.chain(*applied.machine.unwritten[1].runs)
+    batches = itertools.chain(*applied.machine.backlog.unwritten[1].runs)
     for before, after in itertools.pairwise(batches):
         assert after.chain == before.digest()
 

@@ -51,7 +51,7 @@ async def all_written(cluster: Cluster) -> None:
         await until(
             lambda node=node: (
                 node.reads.stream("s").high_watermark == end
-                and not node._engine.machine.unwritten_bytes
+                and not node._engine.machine.backlog.unwritten_bytes
             ),
             f"{name} to have written everything",
         )

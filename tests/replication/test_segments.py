@@ -61,7 +61,7 @@ def test_a_segment_begins_before_its_limit_in_bytes_would_be_passed() -> None:
     size = stream_of(applied).segments.size_bytes // 10
     each = 1000 // size
     assert bases(applied) == list(range(0, 10, each))
-    runs = applied.machine.unwritten[1].runs
+    runs = applied.machine.backlog.unwritten[1].runs
     assert [run[0].base_offset for run in runs[1:]] == bases(applied)
     assert [batch.base_offset for batch in chain(*runs)] == list(range(10))
 
@@ -85,12 +85,12 @@ def test_a_trim_moves_the_start_and_frees_whole_segments() -> None:
     each = stream.segments.size_bytes // 10
 
     assert trim(applied, 3) == 3
-    assert (bases(applied), applied.machine.dropped) == ([0, 4, 8], False)
+    assert (bases(applied), applied.machine.backlog.dropped) == ([0, 4, 8], False)
     assert trim(applied, 5) == 5
-    assert (bases(applied), applied.machine.dropped) == ([4, 8], True)
+    assert (bases(applied), applied.machine.backlog.dropped) == ([4, 8], True)
     assert stream.segments.size_bytes == 6 * each
     assert trim(applied, 2) == 5
-    assert applied.machine.unwritten[1].log_start_offset == 5
+    assert applied.machine.backlog.unwritten[1].log_start_offset == 5
 
 
 def end_segment(applied: Applied, end_offset: int, stream_id: int = 1) -> Any:
@@ -105,7 +105,7 @@ def test_a_segment_is_ended_before_the_next_batch() -> None:
     assert end_segment(applied, 3)
     assert not end_segment(applied, 3), "there is nothing in it"
     assert bases(applied) == [0, 3]
-    assert [len(run) for run in applied.machine.unwritten[1].runs[1:]] == [3, 0]
+    assert [len(run) for run in applied.machine.backlog.unwritten[1].runs[1:]] == [3, 0]
 
     applied.now += HOUR_MS
     fill(applied, 2, every_ms=900)
@@ -121,7 +121,7 @@ def test_an_empty_segment_is_left_of_a_stream_that_is_trimmed_to_its_end() -> No
     end_segment(applied, 3)
     trim(applied, 3)
     assert (bases(applied), stream_of(applied).segments.size_bytes) == ([3], 0)
-    assert applied.machine.unwritten[1].is_emptied
+    assert applied.machine.backlog.unwritten[1].is_emptied
     fill(applied, 1)
     assert bases(applied) == [3]
 
@@ -140,7 +140,7 @@ def test_a_stream_trimmed_to_its_end_has_no_segment() -> None:
     fill(applied, 3)
     assert trim(applied, 3) == 3
     assert bases(applied) == []
-    assert applied.machine.dropped
+    assert applied.machine.backlog.dropped
     fill(applied, 1)
     assert bases(applied) == [3]
 

@@ -19,7 +19,8 @@ from cute_logger.replication.errors import (
     Throttled,
     TransactionEnded,
 )
-from cute_logger.replication.state import file_work
+from cute_logger.replication.state import disk_backlog
+from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import (
     AlterStream,
     CompactStream,
@@ -30,7 +31,6 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.kafka import held
-from cute_logger.replication.state.sides import side_work
 from cute_logger.storage.compaction.merge import Made
 from support.applied import lower
 from support.group_feed import GroupFeed, saved
@@ -45,7 +45,7 @@ COUNT = len(LARGE)
 def till(monkeypatch: pytest.MonkeyPatch) -> Till:
     """Its open transaction has three batches for `s` in a side of two segments, and one for `t`."""
     monkeypatch.setattr(held, "MEMORY_BYTES", 3_000)
-    monkeypatch.setattr(side_work, "SEGMENT_BYTES_MAX", 5_000)
+    monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 5_000)
     made = Till(GroupFeed())
     assert made.send(0, stream="t") is None
     assert [made.send(number * COUNT, *LARGE) for number in range(3)] == [None] * 3
@@ -99,7 +99,7 @@ def test_a_transaction_that_fails_leaves_no_side(till: Till, way: str) -> None:
         "restore": lambda: feed.machine.fork(feed.machine.applied_index + 1, 2, 0),
     }[way]()
     assert isinstance(till.end(), Exception)
-    assert (feed.machine.sides, side_id in feed.machine.deleted) == ({}, True)
+    assert (feed.machine.sides, side_id in feed.machine.backlog.deleted) == ({}, True)
 
 
 def test_the_commit_judges_the_side_by_the_settings_of_then(till: Till) -> None:
@@ -216,7 +216,7 @@ def test_of_transactions_that_have_all_sides_together_one_goes_on(
 
 def test_a_node_without_room_to_settle_goes_on_applying(till: Till, monkeypatch) -> None:
     """Else it would never apply the trim or the deletion that makes room."""
-    monkeypatch.setattr(file_work, "COMPACTIONS_MAX", 2)
+    monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     till.end()
     assert [settle(till), settle(till)] == [True, True]
     assert till.feed.machine.ready()

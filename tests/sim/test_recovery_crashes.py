@@ -43,7 +43,7 @@ def has_all(node: Recovered) -> bool:
     while machine.applied_index < node.wal.last_index:
         for entry in node.wal.load(machine.applied_index + 1, 1 << 20)():
             replay(machine, entry)
-    files.write(machine.take_unwritten())
+    files.write(machine.backlog.take_unwritten())
     return values(node) == [b"%06d" % number * 200 for number in range(2, THERE + 1)]
 
 

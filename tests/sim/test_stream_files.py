@@ -8,7 +8,7 @@ import pytest
 
 from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.sim.world.disk import SimDisk
-from cute_logger.replication.state.file_work import Unwritten
+from cute_logger.replication.state.disk_backlog import Unwritten
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.state import LogState

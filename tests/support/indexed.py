@@ -155,12 +155,12 @@ class Indexed:
 
     def _write(self) -> None:
         machine = self.applied.machine
-        created, machine.created = machine.created, []
+        created, machine.backlog.created = machine.backlog.created, []
         for stream in created:
             self.files.create(stream.id)
-        taken = machine.take_unwritten()
+        taken = machine.backlog.take_unwritten()
         self.files.write(taken)
-        machine.written(taken)
+        machine.backlog.written(taken)
         self.files.sync()
         self.files.remove([])
 

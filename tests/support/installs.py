@@ -44,12 +44,12 @@ def grown(seed: int, last: int) -> tuple[SimDisk, Recovered]:
     machine, files = node.machine, node.stream_files
     for index in range(1, last + 1):
         machine.apply(index, 1, payload(index))
-    created, machine.created = machine.created, []
+    created, machine.backlog.created = machine.backlog.created, []
     for stream in created:
         files.create(stream.id)
-    taken = machine.take_unwritten()
+    taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.written(taken)
+    machine.backlog.written(taken)
     sections = snapshot.Snapshot(machine).sections(files.sync())
     checkpoint.save(disk, node.folder.path, sections)
     return disk, node

@@ -176,7 +176,7 @@ class PointInTimeRestore:
             if key is not None:
                 stream.keys.remember(key, appended, machine.log_time)
             last = max(last, (batch.index, batch.term))
-            if machine.unwritten_bytes >= WRITE_BYTES:
+            if machine.backlog.unwritten_bytes >= WRITE_BYTES:
                 write_applied(recovered)
         machine.applied_index, machine.applied_term = last
         for number, name in self._names.items():

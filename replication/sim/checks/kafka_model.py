@@ -85,7 +85,7 @@ class KafkaModel:
 
     def check_sides(self, node_id: str, machine: StateMachine) -> None:
         linked = {link.side for stream in machine.streams.values() for link in stream.links}
-        linked |= {run.side for _, run in machine.compactions if run.side}
+        linked |= {run.side for _, run in machine.backlog.compactions if run.side}
         if not linked <= machine.sides.keys():
             self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {linked}")
 

@@ -4,7 +4,7 @@ The first part opens a transaction, and so does an empty `HoldOffsets`. The comm
 of all parts, so no reader sees a part of one, and an aborted one leaves nothing in a stream.
 
 A transaction keeps `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches of
-its largest partitions go to side streams (`sides/side_work.py`), and so do all later ones of those
+its largest partitions go to side streams (`machine.py`), and so do all later ones of those
 partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not

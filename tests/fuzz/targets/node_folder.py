@@ -97,11 +97,11 @@ def _flush(wal: Wal) -> None:
 
 def _checkpoint(disk: Disk, node: Recovered) -> None:
     machine, files = node.machine, node.stream_files
-    for stream in machine.created:
+    for stream in machine.backlog.created:
         files.create(stream.id)
-    taken = machine.take_unwritten()
+    taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.written(taken)
+    machine.backlog.written(taken)
     sections = snapshot.Snapshot(machine).sections(files.sync())
     checkpoint.save(disk, node.folder.path, sections)
 

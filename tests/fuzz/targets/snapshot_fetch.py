@@ -205,11 +205,11 @@ def _grown(last: int) -> dict[str, bytes]:
     for index in range(2, last + 1):
         entry = encode_commands([Applied().batch(_value(index))])
         machine.apply(index, 1, memoryview(entry))
-    for stream in machine.created:
+    for stream in machine.backlog.created:
         files.create(stream.id)
-    taken = machine.take_unwritten()
+    taken = machine.backlog.take_unwritten()
     files.write(taken)
-    machine.written(taken)
+    machine.backlog.written(taken)
     checkpoint.save(disk, node.folder.path, Snapshot(machine).sections(files.sync()))
     node.close()
     paths = [

@@ -17,9 +17,9 @@ from cute_logger.replication.compaction import compactor, merging
 from cute_logger.replication.compaction.merging import LinkWork, Outcome, PassWork, RunWork, Step
 from cute_logger.replication.compaction.settling import Move
 from cute_logger.replication.engine.forced_recovery import force
+from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import held
-from cute_logger.replication.state.sides import side_work
 from support.command import cute_here
 from support.data_folders import flip
 
@@ -82,7 +82,7 @@ class Shop:
 @pytest.fixture
 async def shop(start_node: Any, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Shop]:
     monkeypatch.setattr(held, "MEMORY_BYTES", 5_000)
-    monkeypatch.setattr(side_work, "SEGMENT_BYTES_MAX", 12_000)
+    monkeypatch.setattr(machine_module, "SEGMENT_BYTES_MAX", 12_000)
     monkeypatch.setattr(compactor, "AGAIN_S", 0.02)
     due_link = compactor.due_link
     monkeypatch.setattr(compactor, "due_link", lambda *_: None)
@@ -233,7 +233,7 @@ async def test_a_compacted_topic_is_compacted_once_its_links_are_settled(shop: S
     await shop.settle()
     shop.node.replica.reads._engine.background.compactor._look_at = 0
     await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == COUNT)
-    await shop.node.until(lambda: not shop.machine.compactions)
+    await shop.node.until(lambda: not shop.machine.backlog.compactions)
     assert await values_at(shop.node, "states") == VALUES[-10:]
 
 
@@ -345,7 +345,7 @@ async def test_links_are_settled_during_a_long_compaction(shop: Shop, monkeypatc
         await shop.node.until(lambda: bool(stuck))
     monkeypatch.setattr(PassWork, "step", step)
     await shop.node.until(lambda: shop.machine.streams["states"].cleaned_until == 2 * COUNT)
-    await shop.node.until(lambda: not shop.machine.compactions)
+    await shop.node.until(lambda: not shop.machine.backlog.compactions)
     assert await values_at(shop.node, "states") == VALUES[-10:]
     assert stuck[0]._planner._judged_until == stuck[0].plan.end_offset, "it was not begun anew"
 
@@ -358,7 +358,7 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
     step, abandon = Move.step, Move.abandon
 
     def stuck(self: Move) -> int:
-        if not shop.machine.compactions:
+        if not shop.machine.backlog.compactions:
             return step(self)
         moves.add(self)
         return 0
@@ -392,7 +392,7 @@ async def test_backups_go_on_from_each_other_while_a_link_is_settled(
     with monkeypatch.context() as patch:
         patch.setattr(RunWork, "step", lambda self: (0, Outcome.WAITS))
         shop._settle()
-        await shop.node.until(lambda: bool(shop.machine.compactions))
+        await shop.node.until(lambda: bool(shop.machine.backlog.compactions))
         await back_up()
         shutil.copytree(url, halfway := str(tmp_path / "halfway"))
     await shop.settle()

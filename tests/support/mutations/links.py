@@ -10,17 +10,17 @@ from msgspec.structs import replace
 from cute_logger.replication.disk import stream_files
 from cute_logger.replication.state import recent, sections
 from cute_logger.replication.state.kafka.held import HeldTable
+from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
-from cute_logger.replication.state.sides.side_work import SideWork
 from cute_logger.replication.state.stream import Stream
 from support.mutations.registry import mutation
 
 
-@mutation("a commit links only the first segment of a side", "SideWork._link", "calm")
+@mutation("a commit links only the first segment of a side", "StateMachine._link", "calm")
 def _(patch: pytest.MonkeyPatch) -> None:
-    original = SideWork._link
+    original = StateMachine._link
 
-    def link(self: SideWork, side_id: int, *rest: Any) -> Any:
+    def link(self: StateMachine, side_id: int, *rest: Any) -> Any:
         side = self.sides[side_id]
         whole, side.segments = side.segments, Segments(side.segments.rows()[:1])
         try:
@@ -28,7 +28,7 @@ def _(patch: pytest.MonkeyPatch) -> None:
         finally:
             side.segments = whole
 
-    patch.setattr(SideWork, "_link", link)
+    patch.setattr(StateMachine, "_link", link)
 
 
 @mutation("a reader gets a link from memory", "Recent.newest", "calm")
@@ -47,13 +47,13 @@ def _(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Stream, "settled_until", property(lambda self: self.next_offset))
 
 
-@mutation("a side goes before this node has settled it", "SideWork.needed_sides", "crashes")
+@mutation("a side goes before this node has settled it", "StateMachine.needed_sides", "crashes")
 def _(patch: pytest.MonkeyPatch) -> None:
-    def needed(self: SideWork) -> set[int]:
+    def needed(self: StateMachine) -> set[int]:
         linked = {link.side for stream in self.streams.values() for link in stream.links}
         return self.held.side_ids() | linked
 
-    patch.setattr(SideWork, "needed_sides", needed)
+    patch.setattr(StateMachine, "needed_sides", needed)
 
 
 @mutation("links are not in the checkpoint", "sections._stream_row", "crashes")

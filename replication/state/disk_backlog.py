@@ -1,4 +1,4 @@
-"""The work that apply leaves for the disk: batches, trims, compactions, whole streams."""
+"""The disk backlog: applied changes that this node has not written to its segment files yet."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import TypeAlias
 
 from ...storage.batches.batch import Batch
-from .commands import EndSegment
 from .compacted_run import CompactedRun
 from .recent import Recent
 from .stream import Stream
@@ -48,14 +47,15 @@ class Unwritten:
         self.end_offset = batch.next_offset
 
 
-class FileWork:
-    """The streams, and the work that their files are waiting for."""
+class DiskBacklog:
+    """Applied changes that this node has not written to its segment files yet.
+
+    Apply adds to it; checkpoints and the compactor take from it. It is not replicated: it differs
+    between nodes, so no command's result may depend on it. While it is full, apply pauses.
+    """
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
-        self.streams: dict[str, Stream] = {}
-        self.sides: dict[int, Stream] = {}
-        """The side streams of large transactions, by id (`sides/side_work.py`)."""
-        self.recent = recent
+        self._recent = recent
         self.unwritten: defaultdict[int, Unwritten] = defaultdict(Unwritten)
         """Applied batches and trims on their way to the streams' files, by stream id."""
         self.unwritten_bytes = 0
@@ -70,15 +70,10 @@ class FileWork:
         """Compactions agreed upon, in their order, that are not yet done to the streams' files."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
-    def with_sides(self) -> list[Stream]:
-        """Return everything that has files: the streams, then the side streams."""
-        return [*self.streams.values(), *self.sides.values()]
-
-    def ready(self) -> bool:
-        """Return whether more may be applied, or False if too much waits for the disk."""
-        if self.unwritten_bytes >= self._unwritten_bytes_max:
-            return False
-        return not self.compactions or not self.has_too_many_runs
+    @property
+    def is_full(self) -> bool:
+        """True if so much waits for the disk that nothing more may be applied."""
+        return self.unwritten_bytes >= self._unwritten_bytes_max or self.has_too_many_runs
 
     @property
     def has_too_many_runs(self) -> bool:
@@ -88,6 +83,33 @@ class FileWork:
         return len(runs) >= COMPACTIONS_MAX and (
             sum(not run.side for _, run in runs) >= COMPACTIONS_MAX
         )
+
+    # ---- changes from apply
+
+    def add(self, stream: Stream, batch: Batch, *, begins_segment: bool) -> None:
+        """Queue a batch; until it is written, readers get it from the cache."""
+        self._recent.add(stream.id, batch)
+        self.unwritten[stream.id].add(batch, begins_segment=begins_segment)
+        self.unwritten_bytes += batch.size
+
+    def end_segment(self, stream: Stream) -> None:
+        self.unwritten[stream.id].end_segment()
+
+    def trim(self, stream: Stream) -> None:
+        """Have the files trimmed to the stream's log start offset."""
+        unwritten = self.unwritten[stream.id]
+        unwritten.log_start_offset = stream.log_start_offset
+        unwritten.is_emptied = not stream.segments.size_bytes
+
+    def delete(self, stream: Stream) -> None:
+        """Drop a deleted stream's pending work, and have its files removed."""
+        self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
+        self._recent.forget_stream(stream.id)
+        self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
+        self.deleted.append(stream.id)
+        self.dropped = True
+
+    # ---- progress of the disk
 
     def take_unwritten(self) -> dict[int, Unwritten]:
         """Return and reset the work that waits for the files; `written` counts it off."""
@@ -100,10 +122,10 @@ class FileWork:
         for stream_id, written in taken.items():
             self.unwritten_bytes -= written.size_bytes
             if written.end_offset is not None:
-                self.recent.written(stream_id, written.end_offset)
+                self._recent.written(stream_id, written.end_offset)
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
-        """Drop a stream's runs that are `done`, and trim the files that they held on to."""
+        """Drop a stream's runs that are `done`; the next checkpoint deletes the old files."""
         left: deque[PendingRun] = deque()
         end_offset = 0
         for of, run in self.compactions:
@@ -112,36 +134,5 @@ class FileWork:
             else:
                 left.append((of, run))
         self.compactions = left
-        self.recent.swapped(stream_id, end_offset)
-        for stream in self.streams.values():
-            if stream.id == stream_id:
-                self._trim_files(stream)
-        self.dropped = True
-
-    def _trim_files(self, stream: Stream) -> None:
-        unwritten = self.unwritten[stream.id]
-        unwritten.log_start_offset = stream.log_start_offset
-        unwritten.is_emptied = not stream.segments.size_bytes
-
-    def _drop(self, stream: Stream, *, keeps_newest: bool = True) -> None:
-        if stream.segments.drop_below(stream.log_start_offset, keeps_newest=keeps_newest):
-            self.dropped = True
-
-    def _end_segment(self, command: EndSegment, index: int, term: int) -> bool:
-        stream = self.streams.get(command.name)
-        if stream is None or not stream.end_segment(command.stream_id, command.end_offset):
-            return False
-        self.unwritten[stream.id].end_segment()
-        return True
-
-    def _seal(self, stream: Stream) -> None:
-        if stream.segments.end():
-            self.unwritten[stream.id].end_segment()
-
-    def _forget_files(self, stream: Stream) -> None:
-        """Drop a deleted stream's pending work, and have its files removed."""
-        self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
-        self.recent.forget_stream(stream.id)
-        self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
-        self.deleted.append(stream.id)
+        self._recent.swapped(stream_id, end_offset)
         self.dropped = True

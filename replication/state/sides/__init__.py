@@ -1,1 +1,0 @@
-"""Side streams and links, which hold large Kafka transactions."""
