@@ -5,24 +5,7 @@ applied, and no new command may be proposed, while a member runs an older build.
 from which entry on the cluster is at a level (`RaiseLevel`); the leader raises it by itself, once
 every member has introduced itself as one that knows it.
 
-    1   the base, which every build knows
-    2   RaiseLevel, Tick; windows and ages are measured in log time that only passes; a trim of all
-        records leaves no segment
-    3   CreateToken, DeleteToken; members can be drained; EndSegment: quiet streams are compacted
-    4   OfferJobs, WorkJobs, and jobs in Transact: workers share a stream
-    5   what Kafka's clients want: their batches, kept as they came, and sequences; AddPartitions,
-        MarkTransaction, ForgetOffset; more fields in commits, in CreateStream and RegisterProducer
-    6   streams remember what their settings were before somebody altered them; CreateIndex says
-        whether it replaces an index on something else; workers say which jobs they begin; more jobs
-        may be open, and more tokens be made; each stream has its own limit for groups' positions;
-        leader epochs and the ids of Kafka's producers differ from those of earlier clusters;
-        negative offsets are kept; records may have 16 MiB; queries, and indexes on arrays;
-        PutGroup, and commits that name their member: Kafka's groups outlive the leader;
-        HoldBatch, HoldOffsets, RefuseParts, EndTransaction: so do their transactions;
-        side streams and links for large ones, which CompactStream settles;
-        the one order: batches are numbered within their entry, segments know their last Raft index,
-        compaction keeps places, trims and deletions are remembered, groups have positions in it;
-        a forced recovery fences the old cluster
+Each feature has a constant with its level. Compare with that, never with a number.
 """
 
 from __future__ import annotations
@@ -39,6 +22,56 @@ NEWEST_LEVEL: Final = 6
 """The newest level that this build knows."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
 """A cluster's level in an entry or a checkpoint: an older build does not decode a newer one."""
+
+LOG_TIME: Final = 2
+"""Ages and windows are measured in log time (`Tick`), and the level can rise (`RaiseLevel`)."""
+EMPTY_STREAMS: Final = 2
+"""A trim of all records leaves no segment."""
+STREAM_IDS_IN_COMMITS: Final = 2
+"""A commit of an offset can name its stream's id."""
+HEALTH_REPORTS: Final = 2
+"""Nodes send each other reports on their health."""
+
+TOKENS: Final = 3
+"""Access tokens: `CreateToken`, `DeleteToken`."""
+DRAINING: Final = 3
+"""A member can be drained."""
+IDLE_COMPACTION: Final = 3
+"""The newest segment of an idle stream is closed, and so compacted: `EndSegment`."""
+
+JOBS: Final = 4
+"""Workers share a stream: `OfferJobs`, `WorkJobs`, and jobs in `Transact`."""
+
+KAFKA: Final = 5
+"""Kafka's batches, sequences and partitions: `AddPartitions`, `MarkTransaction`, `ForgetOffset`."""
+
+FIRST_SETTINGS: Final = 6
+"""A stream remembers the settings that it was created with."""
+INDEX_REPLACEMENT: Final = 6
+"""`CreateIndex` says whether it may replace an index with another definition."""
+QUERIES: Final = 6
+"""Queries, and secondary indexes on arrays."""
+JOB_SUSPECTS: Final = 6
+"""Workers say which jobs they begin, so that a crash counts against those alone."""
+HIGHER_LIMITS: Final = 6
+"""More open jobs and tokens; limits of positions by stream, and of producers' streams in all."""
+LARGE_RECORDS: Final = 6
+"""A record may have 16 MiB."""
+STREAM_EPOCHS: Final = 6
+"""A recreated or restored stream does not reuse earlier leader epochs."""
+KAFKA_PRODUCER_IDS: Final = 6
+"""Kafka producers' ids differ between clusters, and an unknown one may begin at any sequence."""
+NEGATIVE_OFFSETS: Final = 6
+"""Negative offsets that Kafka clients commit are kept."""
+KAFKA_GROUPS: Final = 6
+"""Kafka's groups outlive the leader: `PutGroup`, and commits that name their member."""
+KAFKA_TRANSACTIONS: Final = 6
+"""Kafka transactions of any size outlive the leader: `HoldBatch`, `HoldOffsets`, `EndTransaction`.
+"""
+GLOBAL_ORDER: Final = 6
+"""Batches are numbered within their entry, also through compaction; removals are recorded."""
+FENCING: Final = 6
+"""A forced recovery fences the old cluster."""
 
 
 @cache

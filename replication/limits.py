@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
+from . import levels
 from .errors import LimitReached, Refused
 from .partitions import PARTITIONS_MAX
 
@@ -36,7 +37,7 @@ class Limit:
     """The limit below feature level 6, if it was another."""
 
     def most_at(self, feature_level: int) -> int:
-        return self.most if feature_level >= 6 else self.most_before or self.most
+        return self.most if feature_level >= levels.HIGHER_LIMITS else self.most_before or self.most
 
 
 @dataclass(frozen=True, slots=True)

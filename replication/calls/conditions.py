@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Final
 
+from .. import levels
 from ..engine.engine import Engine
 from ..engine.guards import (
     AppendCondition,
@@ -271,7 +272,7 @@ def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
 
 def check_query_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know queries and indexes on arrays (feature level 6)."""
-    if machine.feature_level < 6:
+    if machine.feature_level < levels.QUERIES:
         raise NotReady(
             "a member of the cluster runs an older build, which knows neither queries nor indexes"
             " on arrays"

@@ -13,6 +13,7 @@ import xxhash
 from msgspec.structs import replace
 
 from ...storage.batches.codec import CODEC_KAFKA
+from .. import levels
 from ..engine.clocks import Clocks
 from ..engine.engine import Engine
 from ..engine.guards import AppendCondition
@@ -137,7 +138,7 @@ class Groups:
 
     @property
     def keeps_negative_offsets(self) -> bool:
-        return self._machine.feature_level >= 6
+        return self._machine.feature_level >= levels.NEGATIVE_OFFSETS
 
     async def acquire_lease(
         self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
@@ -207,7 +208,10 @@ class Groups:
         if is_order(commit.stream):
             check_order_level(self._machine)
         stream_id = None
-        if commit.stream_id is not None and self._machine.feature_level >= 2:
+        if (
+            commit.stream_id is not None
+            and self._machine.feature_level >= levels.STREAM_IDS_IN_COMMITS
+        ):
             stream_id = stream_number(commit.stream_id, self._machine.cluster_id)
         elif commit.stream_id is not None:
             self._reads.find(commit.stream, commit.stream_id)
@@ -231,7 +235,7 @@ class Groups:
 
 def check_jobs_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know jobs (feature level 4)."""
-    if machine.feature_level < 4:
+    if machine.feature_level < levels.JOBS:
         raise NotReady("a member of the cluster runs an older build, which knows no workers")
 
 

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from .. import levels
 from ..engine.background import Background
 from ..engine.engine import Engine
 from ..errors import DiskFull, LimitReached, Refused, Throttled
@@ -39,7 +40,7 @@ class HeldTransactions:
     @property
     def are_kept(self) -> bool:
         """True once all members of the cluster know these commands."""
-        return self._machine.feature_level >= 6
+        return self._machine.feature_level >= levels.KAFKA_TRANSACTIONS
 
     def is_lost(self, producer: tuple[int, int]) -> bool:
         """Return whether the producer has to abort, because its transaction's parts are gone."""

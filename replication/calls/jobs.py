@@ -21,6 +21,7 @@ from ...common.moments import due_header, due_ms
 from ...common.removed_jobs import COMPACTED, RemovedJobs
 from ...storage.batches.batch import Batch
 from ...storage.batches.record import StoredRecord
+from .. import levels
 from ..derived_work import reported
 from ..engine.clocks import Clocks
 from ..engine.engine import TICK_S, Engine
@@ -276,7 +277,7 @@ class Jobs:
         )
 
     def _has_suspects(self) -> bool:
-        return self._machine.feature_level >= 6
+        return self._machine.feature_level >= levels.JOB_SUSPECTS
 
     async def _wait(self, work: JobsWork, left_s: float) -> None:
         """Wait until a job may be free for the worker, or the time is over."""

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
+from .. import levels
 from ..limits import LIMITS, NEAR, LimitUse, Owner
 from ..partitions import split_partition
 from ..state.machine import StateMachine
@@ -41,7 +42,7 @@ def _lately(count: int, oldest_at: int, machine: StateMachine) -> int:
 
 def _positions(machine: StateMachine) -> Use | None:
     count, stream = machine.groups.position_table.fullest()
-    return Use(count, {"stream": stream}) if machine.feature_level >= 6 else None
+    return Use(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
 def _kafka_transaction(machine: StateMachine) -> Use:
@@ -93,7 +94,7 @@ def _producer_streams(machine: StateMachine) -> Use:
 
 def _producer_streams_in_all(machine: StateMachine) -> Use | None:
     used = _lately(machine.producers.pair_count, machine.producers.oldest_at, machine)
-    return Use(used) if machine.feature_level >= 6 else None
+    return Use(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
 
 
 def _transactions(machine: StateMachine) -> Use:

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Sequence
 
+from .. import levels
 from ..cluster_status import NodeStatus
 from ..config import Address
 from ..engine.engine import Engine
@@ -141,7 +142,7 @@ class Members:
             raise UnknownMember(f"{node} is not a member", node=node)
         loop = asyncio.get_running_loop()
         began = loop.time()
-        while self._engine.machine.feature_level < 3:
+        while self._engine.machine.feature_level < levels.DRAINING:
             if loop.time() > began + LEVEL_S:
                 raise MembershipConflict(
                     "a member is away, or runs a build that does not know of drained nodes"

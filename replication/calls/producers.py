@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from typing import cast
 
+from .. import levels
 from ..engine.engine import Engine
 from ..errors import NotReady, ProducerExpired, Refused
 from ..state.commands import MarkTransaction, RegisterProducer
@@ -64,7 +65,7 @@ class Producers:
     def may_skip(self, producer_id: int, stream: str) -> bool:
         """Return whether this node, as the leader, takes any sequence of a Kafka producer there."""
         machine = self._engine.machine
-        if machine.feature_level < 6 or not self._engine.core.is_leader:
+        if machine.feature_level < levels.KAFKA_PRODUCER_IDS or not self._engine.core.is_leader:
             return False
         found = machine.streams.get(stream)
         try:

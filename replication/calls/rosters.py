@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from msgspec.structs import replace
 
+from .. import levels
 from ..engine.engine import Engine
 from ..rosters import Roster
 from ..state.commands import PutGroup
@@ -24,7 +25,7 @@ class Rosters:
     @property
     def are_kept(self) -> bool:
         """True once all members of the cluster know rosters (feature level 6)."""
-        return self._machine.feature_level >= 6
+        return self._machine.feature_level >= levels.KAFKA_GROUPS
 
     def all(self) -> Mapping[str, Roster]:
         """Return the applied rosters by group."""

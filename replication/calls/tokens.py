@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from .. import levels
 from ..engine.engine import Engine
 from ..errors import NotReady, UnknownToken
 from ..state.commands import CreateToken, DeleteToken
@@ -40,13 +41,13 @@ class Tokens:
     async def create(self, token: Token, *, timeout_s: float) -> None:
         """Create a token. Raises InvalidRequest and the errors of `Writes`."""
         self._writes.check_intake()
-        if self._machine.feature_level < 3:
+        if self._machine.feature_level < levels.TOKENS:
             raise NotReady("a member of the cluster runs an older build, which knows no tokens")
         await self._writes.call(CreateToken(token, self._writes.wall_ms()), timeout_s)
 
     async def revoke(self, name: str, *, timeout_s: float) -> None:
         """Revoke a token. Raises UnknownToken and the errors of `Writes`."""
         self._writes.check_intake()
-        if self._machine.feature_level < 3:
+        if self._machine.feature_level < levels.TOKENS:
             raise UnknownToken(f"there is no token {name}")
         await self._writes.call(DeleteToken(name, self._writes.wall_ms()), timeout_s)

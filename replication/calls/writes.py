@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from ...storage.batches.codec import CODEC_KAFKA
 from ...storage.batches.record import Record, encode_records
+from .. import levels
 from ..config import Limits
 from ..engine.batcher import Pending, Settle
 from ..engine.engine import Engine
@@ -366,7 +367,7 @@ class Writes:
 
 def check_kafka_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know the commands for Kafka (feature level 5)."""
-    if machine.feature_level < 5:
+    if machine.feature_level < levels.KAFKA:
         raise NotReady("a member of the cluster runs an older build, which knows nothing of Kafka")
 
 

@@ -29,6 +29,7 @@ from typing import Any
 
 from ...storage.errors import DamagedBatch
 from ...storage.segments.offset_index import POSITION_MAX
+from .. import levels
 from ..derived_work import report
 from ..disk.capacity import Capacity
 from ..disk.work_context import WorkContext
@@ -360,13 +361,13 @@ class Compactor:
             return None
         self._look_at = now + self._limits.compaction_period_s
         streams = self._machine.streams.values()
-        if self._machine.feature_level >= 3:
+        if self._machine.feature_level >= levels.IDLE_COMPACTION:
             for end in due_ends(streams, self._log_ms()):
                 self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
         plan = due_pass(self._workable(now), self._log_ms())
         if plan is None:
             return None
-        plan = plan._replace(keeps_places=self._machine.feature_level >= 6)
+        plan = plan._replace(keeps_places=self._machine.feature_level >= levels.GLOBAL_ORDER)
         return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
 
     def _due_link(self, now: float) -> LinkWork | None:

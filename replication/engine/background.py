@@ -20,6 +20,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 
+from .. import levels
 from ..compaction.compactor import Compactor
 from ..config import shared_settings
 from ..disk.capacity import COPIES, Capacity
@@ -206,7 +207,7 @@ class Background:
         held = self._machine.held
         if held.by_producer and held.due_at <= self._clocks.log_ms():
             self._tick_at = min(self._tick_at, now + _TICK_SOON_S)
-        if now >= self._tick_at and self._machine.feature_level >= 2:
+        if now >= self._tick_at and self._machine.feature_level >= levels.LOG_TIME:
             self._tick_at = now + KEEP_TIME_S
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 

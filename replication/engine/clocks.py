@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from .. import levels
 from ..raft.core import RaftCore
 from ..runtime import clock
 from ..state.machine import StateMachine
@@ -75,7 +76,7 @@ class Clocks:
 
     def log_ms(self) -> int:
         """Return the current log time; at feature level 1, wall time."""
-        if self._machine.feature_level < 2:
+        if self._machine.feature_level < levels.LOG_TIME:
             return self.wall_ms()
         now_ms, told_ms = int(clock.now() * 1000), self._machine.log_time
         if told_ms != self._told_ms:

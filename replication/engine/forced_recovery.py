@@ -25,6 +25,7 @@ from ...storage.folder import checkpoint
 from ...storage.folder.data_folder import NODE_NAME
 from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
+from .. import levels
 from ..config import Address, ReplicaConfig
 from ..inspection.survey import StreamExtent, extents, replay
 from ..raft.members import Config, bootstrapped_anew, succeeding
@@ -120,7 +121,7 @@ def bootstrap_anew(
         extents(machine),
         time.time_ns() // 1_000_000,
         kept_in,
-        fences and machine.feature_level >= 6,
+        fences and machine.feature_level >= levels.FENCING,
     )
     _bootstrap(recovered, cluster, done)
     snapshot = Snapshot(machine)

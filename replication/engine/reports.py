@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
+from .. import levels
 from ..cluster_status import Health
 from ..disk.capacity import Capacity
 from ..measures import Measures
@@ -118,7 +119,7 @@ class Reports:
     def introduced(self, peer: str, hello: Hello) -> None:
         """Note a peer's hello, and send it a first report."""
         # Builds below feature level 2 send no reports, so they never count as silent.
-        self._heard[peer] = Heard(clock.now() if hello.level >= 2 else math.inf)
+        self._heard[peer] = Heard(clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf)
         self.tell(peer)
 
     def tell(self, peer: str) -> None:

@@ -12,6 +12,7 @@ from typing import Final, Literal, NamedTuple, Protocol, TypeVar
 from ...common.units import KiB, MiB
 from ...storage.batches.batch import Batch
 from ...storage.errors import DamagedBatch, OffsetOutOfRange
+from .. import levels
 from ..disk.stream_files import StreamFiles
 from ..errors import NotReady, OffsetTrimmed
 from ..patterns import Patterns
@@ -304,7 +305,7 @@ class Order:
 
 def check_order_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know the one order (feature level 6)."""
-    if machine.feature_level < 6:
+    if machine.feature_level < levels.GLOBAL_ORDER:
         raise NotReady(
             "a member of the cluster runs an older build, which does not keep the one order"
         )

@@ -26,6 +26,7 @@ import msgspec
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, TRIMMED, RemovedJobs
 from ...storage.numbers import NUMBER_MAX, Number
+from .. import levels
 from ..errors import (
     BeyondHighWatermark,
     ConditionFailed,
@@ -33,7 +34,6 @@ from ..errors import (
     Refused,
     UnknownGroup,
 )
-from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
 from ..patterns import is_order
 from ..types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
@@ -60,7 +60,7 @@ _NOWHERE = Position()
 
 class GroupTable:
     def __init__(self) -> None:
-        self.feature_level = FIRST_LEVEL
+        self.feature_level = levels.FIRST_LEVEL
         self.time_ms = 0
         """The leases' clock: ms since the first entry that concerned groups, as entries told."""
         self._last_timestamp: int | None = None
@@ -321,9 +321,9 @@ class GroupTable:
 
     def _reached(self, stream: str) -> Refused | None:
         level, there = self.feature_level, self.position_table.count_in(stream)
-        if level >= 6 and there >= LIMITS["positions"].most:
+        if level >= levels.HIGHER_LIMITS and there >= LIMITS["positions"].most:
             return refusal("positions", level, {"stream": stream})
-        if level >= 6 and there < IN_STREAM_SURE:
+        if level >= levels.HIGHER_LIMITS and there < IN_STREAM_SURE:
             return None
         if self.position_table.count >= LIMITS["positions_in_all"].most_at(level):
             return refusal("positions_in_all", level, {})

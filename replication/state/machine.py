@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from ...storage.batches.batch import build_batch
 from ...storage.batches.codec import CODEC_LINK
 from ...storage.batches.link import link_body
+from .. import levels
 from ..epochs import Epochs, FirstEpochs, Start
 from ..errors import (
     BeyondHighWatermark,
@@ -45,7 +46,6 @@ from ..errors import (
     unknown_stream,
 )
 from ..kafka_ids import kafka_base
-from ..levels import FIRST_LEVEL
 from ..limits import refusal as limit_refusal
 from ..partitions import partition_name, partitions_of, whole_of
 from ..patterns import is_order
@@ -138,7 +138,7 @@ class StateMachine:
         self.streams: dict[str, Stream] = {}
         self.sides: dict[int, Stream] = {}
         """The side streams of large transactions, by id."""
-        self.feature_level = FIRST_LEVEL
+        self.feature_level = levels.FIRST_LEVEL
         """The level that bounds what apply does and the leader proposes (`levels.py`)."""
         self.log_time = 0
         """Log time in ms, set by `Tick`; at feature level 1, the largest timestamp applied."""
@@ -175,7 +175,7 @@ class StateMachine:
         results = []
         self.batch_number = 0
         for item in decode_commands(command) if command is not None else ():
-            if self.feature_level < 2:
+            if self.feature_level < levels.LOG_TIME:
                 self.log_time = max(self.log_time, item.timestamp)
             # Repeats come first: an append that is there stays a success, whatever changed since.
             repeat = self.repeat_of(item)
@@ -196,7 +196,7 @@ class StateMachine:
 
     def fork(self, index: int, term: int, timestamp: int) -> None:
         """Note that another cluster may have gone on from here; `index` is applied next."""
-        if self.feature_level < 6:
+        if self.feature_level < levels.STREAM_EPOCHS:
             return
         self.producers.fork(index)
         self.held.lose_all()
@@ -247,7 +247,7 @@ class StateMachine:
 
     def write(self, stream: Stream, command: AppendBatch, index: int, term: int) -> Appended:
         """Append a batch for which there is no refusal."""
-        is_timed = self.feature_level >= 2
+        is_timed = self.feature_level >= levels.LOG_TIME
         last, timestamp = stream.last_timestamp or 0, command.timestamp
         if timestamp < last and (not is_timed or last - timestamp <= STEP_BACK_MS_MAX):
             timestamp = last
@@ -272,10 +272,13 @@ class StateMachine:
             codec=command.codec,
             number=self.batch_number,
         )
-        if self.feature_level >= 6:
+        if self.feature_level >= levels.STREAM_EPOCHS:
             stream.epochs = stream.epochs.written(term, batch.base_offset)
+        if self.feature_level >= levels.GLOBAL_ORDER:
             self.batch_number += 1
-        begins_segment = stream.add(batch, at, index if self.feature_level >= 6 else 0)
+        begins_segment = stream.add(
+            batch, at, index if self.feature_level >= levels.GLOBAL_ORDER else 0
+        )
         if begins_segment:
             self._drop(stream)
         self.backlog.add(stream, batch, begins_segment=begins_segment)
@@ -344,8 +347,9 @@ class StateMachine:
 
     def _begin(self, name: str, config: StreamConfig, term: int, timestamp: int) -> None:
         stream = Stream(self.next_stream_id, name, config, self.cluster_id)
-        if self.feature_level >= 6:
+        if self.feature_level >= levels.STREAM_EPOCHS:
             stream.epochs = Epochs((Start(term, self.first_epochs.of(name, timestamp), 0),))
+        if self.feature_level >= levels.LARGE_RECORDS:
             self._make_room(config)
         self.next_stream_id += 1
         self.streams[name] = stream
@@ -384,8 +388,9 @@ class StateMachine:
             return StreamImmutable(f"stream {command.name} is immutable: it is never deleted")
         for name in partitions_of(self.streams, command.name):
             stream = self.streams.pop(name)
-            if self.feature_level >= 6:
+            if self.feature_level >= levels.STREAM_EPOCHS:
                 self.first_epochs.note_deleted(name, stream.epochs.of(term), command.timestamp)
+            if self.feature_level >= levels.GLOBAL_ORDER:
                 self.removals.note_deletion(stream, index)
             self.producers.forget_stream(stream.id)
             self.groups.forget_stream(stream.name)
@@ -409,9 +414,11 @@ class StateMachine:
             return InvalidRequest(f"{wrong[0]}: {wrong[1]}", field=f"config.{wrong[0]}")
         for name in partitions_of(self.streams, command.name):
             self.streams[name].alter(
-                command.changes, self.log_time, remembers=self.feature_level >= 6
+                command.changes,
+                self.log_time,
+                remembers=self.feature_level >= levels.FIRST_SETTINGS,
             )
-        if self.feature_level >= 6:
+        if self.feature_level >= levels.LARGE_RECORDS:
             self._make_room(stream.config)
         return describe(stream)
 
@@ -425,7 +432,7 @@ class StateMachine:
         known = stream.indexes.get(command.name)
         if known is not None and (known.kind, known.on) == (command.kind, command.on):
             return known, False
-        if self.feature_level >= 6 and not command.replaces:
+        if self.feature_level >= levels.INDEX_REPLACEMENT and not command.replaces:
             refusal = refusal_to_replace(command.stream, command.name, known, command.on)
             if refusal is not None:
                 return refusal
@@ -465,12 +472,12 @@ class StateMachine:
                 high_watermark=stream.next_offset,
             )
         if command.before > stream.log_start_offset:
-            if self.feature_level >= 6:
+            if self.feature_level >= levels.GLOBAL_ORDER:
                 self.removals.note_trim(stream, command.before, index)
             for group in self.groups.note_trim(stream, command.before):
                 self.changed.add(jobs_name(group, stream.name))
             stream.log_start_offset = command.before
-            self._drop(stream, keeps_newest=self.feature_level < 2)
+            self._drop(stream, keeps_newest=self.feature_level < levels.EMPTY_STREAMS)
             self.backlog.trim(stream)
         return stream.log_start_offset
 
@@ -527,11 +534,11 @@ class StateMachine:
 
     def _lease_time(self, command: Command) -> int:
         """Return the time of `command` by which leases are measured."""
-        return command.timestamp if self.feature_level < 2 else self.log_time
+        return command.timestamp if self.feature_level < levels.LOG_TIME else self.log_time
 
     def positioned(self, name: str) -> Stream | None:
         """Return the stream that a group's position names; for the one order, a stand-in."""
-        if is_order(name) and self.feature_level >= 6:
+        if is_order(name) and self.feature_level >= levels.GLOBAL_ORDER:
             return order_as_stream(name, self.applied_index, self.cluster_id)
         return self.streams.get(name)
 
@@ -610,7 +617,7 @@ class StateMachine:
             queue.give_back(returned, later(now, returned.delay_ms))
         queue.look(now)
         lease = self.groups.next_lease()
-        has_suspects = self.feature_level >= 6
+        has_suspects = self.feature_level >= levels.JOB_SUSPECTS
         jobs = queue.take(command, lease, now, until, has_suspects=has_suspects)
         self._worked(command.group, stream, queue, command.timestamp)
         return TakenJobs(
@@ -646,13 +653,17 @@ class StateMachine:
     def _register(
         self, command: RegisterProducer, index: int, term: int
     ) -> tuple[int, int] | Refused:
-        if self.feature_level < 5:
+        if self.feature_level < levels.KAFKA:
             return self.producers.register(command.name, self.log_time)
-        base = kafka_base(self.cluster_id) if command.is_kafka and self.feature_level >= 6 else 0
+        base = (
+            kafka_base(self.cluster_id)
+            if command.is_kafka and self.feature_level >= levels.KAFKA_PRODUCER_IDS
+            else 0
+        )
         holder = self.producers.register(
             command.name, self.log_time, command.held, epoch_max=KAFKA_EPOCH_MAX, base=base
         )
-        if self.feature_level >= 6 and not isinstance(holder, Refused):
+        if self.feature_level >= levels.KAFKA_TRANSACTIONS and not isinstance(holder, Refused):
             producer = self.producers[holder[0]]
             producer.timeout_ms = command.transaction_ms
             if producer.transaction is TransactionState.NONE:  # else this is a repeat
@@ -776,10 +787,11 @@ class StateMachine:
                 self.backlog.trim(stream)
 
     def _raise_level(self, command: RaiseLevel, index: int, term: int) -> int:
-        if self.feature_level < 2 <= command.level:
+        if self.feature_level < levels.LOG_TIME <= command.level:
             self._begin_log_time(command.timestamp)
-        if self.feature_level < 6 <= command.level:
+        if self.feature_level < levels.STREAM_EPOCHS <= command.level:
             self._raise_streams(command.timestamp)
+        if self.feature_level < levels.GLOBAL_ORDER <= command.level:
             self.batch_number = 1  # behind this entry's batches from below the level
             self.bound_indexes(index)
         self.set_feature_level(max(self.feature_level, command.level))
@@ -791,7 +803,7 @@ class StateMachine:
             self._make_room(stream.config)
             # A new cluster is at level 1 until all its nodes are there. Only at 5 have Kafka's
             # clients committed epochs, which must stay.
-            if self.feature_level < 5:
+            if self.feature_level < levels.KAFKA:
                 stream.epochs = Epochs((Start(0, self.first_epochs.of(name, timestamp), 0),))
 
     def bound_indexes(self, index: int) -> None:

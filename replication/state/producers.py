@@ -23,6 +23,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from .. import levels
 from ..errors import (
     IdempotencyConflict,
     ProducerExpired,
@@ -32,7 +33,6 @@ from ..errors import (
     out_of_order,
 )
 from ..kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
-from ..levels import FIRST_LEVEL
 from ..limits import LIMITS, refusal
 from .dedupe import Appended
 
@@ -116,7 +116,7 @@ class ProducerTable:
     """All producers, the one idle for longest first."""
 
     def __init__(self) -> None:
-        self.feature_level = FIRST_LEVEL
+        self.feature_level = levels.FIRST_LEVEL
         self.next_id = 1
         self._producers: OrderedDict[int, Producer] = OrderedDict()
         self._ids_by_name: dict[str, int] = {}
@@ -201,7 +201,10 @@ class ProducerTable:
                 del self._ids_by_name[oldest.name]
 
     def _has_too_many_pairs(self) -> bool:
-        return self.feature_level >= 6 and self.pair_count > LIMITS["producer_streams_in_all"].most
+        return (
+            self.feature_level >= levels.HIGHER_LIMITS
+            and self.pair_count > LIMITS["producer_streams_in_all"].most
+        )
 
     def _touch(self, producer_id: int, producer: Producer, log_time: int) -> None:
         producer.last_seen = log_time
@@ -238,9 +241,11 @@ class ProducerTable:
         producer = self._producers.get(producer_id)
         if producer is None:
             # Told that it was forgotten, a producer begins its next epoch.
-            is_taken = self.feature_level >= 6 or (epoch and not sequence)
+            is_taken = self.feature_level >= levels.KAFKA_PRODUCER_IDS or (epoch and not sequence)
             return None if is_taken else self._check_unknown(producer_id, sequence)
-        if self.feature_level < 6 and producer.is_full(stream_id, self.feature_level):
+        if self.feature_level < levels.HIGHER_LIMITS and producer.is_full(
+            stream_id, self.feature_level
+        ):
             return refusal("producer_streams", self.feature_level, {"producer": str(producer_id)})
         sent, expected = producer.streams.get(stream_id, ()), 0
         current = max(producer.epoch, sent[-1][1].epoch if sent else 0)
@@ -278,8 +283,11 @@ class ProducerTable:
         producer = self._producers.get(producer_id)
         if producer is None:
             producer = Producer(epoch, None, log_time)
-            producer.gaps_before = int(self.feature_level >= 6)
-            if self.feature_level < 6 or producer_id < self.next_id + IMPLICIT_ID_LEAD:
+            producer.gaps_before = int(self.feature_level >= levels.KAFKA_PRODUCER_IDS)
+            if (
+                self.feature_level < levels.KAFKA_PRODUCER_IDS
+                or producer_id < self.next_id + IMPLICIT_ID_LEAD
+            ):
                 self.next_id = max(self.next_id, producer_id + 1)
             self._add(producer_id, producer)
         sent = producer.streams.get(stream_id, ())
@@ -331,7 +339,9 @@ class ProducerTable:
         for producer in self._producers.values():
             if producer.streams.pop(stream_id, None) is not None:
                 self.pair_count -= 1
-                if self.feature_level >= 6:  # it counts on in the next stream of that name
+                if (
+                    self.feature_level >= levels.KAFKA_PRODUCER_IDS
+                ):  # it counts on in the next stream of that name
                     producer.gaps_before = max(producer.gaps_before, 1)
 
     def fork(self, index: int) -> None:

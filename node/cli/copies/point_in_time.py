@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from ....replication import levels
 from ....replication.engine.forced_recovery import WRITE_BYTES, write_applied
 from ....replication.engine.recovery import Recovered
 from ....replication.epochs import Epochs
@@ -200,7 +201,9 @@ class PointInTimeRestore:
         else:
             return
         machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
-        if machine.feature_level >= 6:  # Kafka's consumers know the records by these epochs
+        if (
+            machine.feature_level >= levels.STREAM_EPOCHS
+        ):  # Kafka's consumers know the records by these epochs
             for each in new:
                 machine.streams[each].epochs = Epochs(then[each].epochs.forks)
 

@@ -15,6 +15,7 @@ from typing import Any, TypeAlias
 
 from ....storage.batches.codec import CODEC_KAFKA
 from ....storage.batches.record import Record
+from ... import levels
 from ...errors import TransactionEnded
 from ...rosters import Committer, MemberRow, Roster
 from ...state.commands import (
@@ -66,7 +67,7 @@ class Copier(Caller):
         """The transaction's appends: those of the history, then those to other streams."""
 
     def begin(self) -> None:
-        if knows_kafka(self.world.leader(), 6):
+        if knows_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
             self._send(
                 lambda now: RegisterProducer("copier", now, transaction_ms=TRANSACTION_MS),
                 self._registered,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from ....storage.batches.batch import build_batch
 from ....storage.batches.kafka_batch import kafka_parts
 from ....storage.batches.record import Record, encode_records
+from ... import levels
 from ..world.node import SimNode
 
 
@@ -18,7 +19,7 @@ def kafka_body(records: Sequence[Record]) -> bytes:
     return b"".join(kafka_parts(batch))
 
 
-def knows_kafka(node: SimNode | None, level: int = 5) -> bool:
-    """Tell whether the node has applied a feature level; 5 allows Kafka's batches."""
+def knows_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
+    """Tell whether the node has applied a feature level, by default that of Kafka's batches."""
     process = node.process if node is not None else None
     return process is not None and process.recovered.machine.feature_level >= level

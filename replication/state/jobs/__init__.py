@@ -26,6 +26,7 @@ from typing import TypeAlias
 import msgspec
 
 from ....storage.numbers import Number
+from ... import levels
 from ...limits import LIMITS
 from ...open_jobs import JobCounts
 from ..stream import Stream
@@ -87,7 +88,7 @@ class JobTable:
         """Return how many more jobs `queue` may have open."""
         own = LIMITS["open_jobs"].most_at(feature_level) - len(queue.open)
         in_all = LIMITS["open_jobs_in_all"].most_at(feature_level) - self.open_count
-        if feature_level >= 6:
+        if feature_level >= levels.HIGHER_LIMITS:
             in_all = max(in_all, OPEN_SHARE - len(queue.open))
         return min(own, in_all)
 
