@@ -253,6 +253,27 @@ class Log:
         segment = self._kept_segment_of(offset)
         return range(segment.base_offset, segment.next_offset)
 
+    def segment_start(self, offset: int) -> int:
+        """Return the base offset of the segment that holds `offset`, or the log end offset."""
+        at_end = offset >= self.log_end_offset
+        return self.log_end_offset if at_end else self.segment_range(offset).start
+
+    def segment_end(self, offset: int) -> int:
+        """Return the end offset of the segment that holds `offset`. Raises OffsetOutOfRange."""
+        return self.segment_range(offset).stop
+
+    def link_at(self, offset: int) -> bytes | None:
+        """Return the chain digest of the first batch of the segment at `offset`, if known."""
+        return self.chain.at_segment(offset)
+
+    def link_behind(self, batch: Batch) -> bytes | None:
+        """Return the chain digest that the batch after `batch` must carry; None if unknown."""
+        return self.chain.behind(batch)
+
+    def is_seam(self, offset: int) -> bool:
+        """Return whether a compacted segment ends at `offset`."""
+        return self.chain.is_seam(offset)
+
     def check(self, base_offset: int, position: int, length: int) -> None:
         """Check all batches that overlap a byte range of the segment at `base_offset`.
 
