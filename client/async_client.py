@@ -13,9 +13,15 @@ from socket import gethostname
 from typing import Any, get_args
 
 from ..common.moments import moment_ms, parse_place
-from .answers.conditions import Condition
-from .answers.groups import Lease
-from .answers.streams import Page, Receipt, producer_from, receipt_from
+from .api.base import DEFAULT_TIMEOUT_S, each_record
+from .api.cluster import ClusterCalls
+from .api.conditions import NO_CONDITIONS, Conditions, conditions_of
+from .api.indexes import IndexCalls
+from .api.jobs import JobCalls
+from .api.read_options import PAGE_RECORDS, ReadOptions
+from .api.reads import ReadCalls
+from .api.streams import StreamCalls
+from .api.tokens import TokenCalls
 from .arguments import (
     checked_choice,
     checked_compression,
@@ -26,18 +32,12 @@ from .arguments import (
     checked_stream,
     checked_timeout,
 )
-from .calls.base import DEFAULT_TIMEOUT_S, each_record
-from .calls.cluster import ClusterCalls
-from .calls.conditions import NO_CONDITIONS, Conditions, conditions_of
-from .calls.indexes import IndexCalls
-from .calls.jobs import JobCalls
-from .calls.read_options import PAGE_RECORDS, ReadOptions
-from .calls.reads import ReadCalls
-from .calls.streams import StreamCalls
-from .calls.tokens import TokenCalls
 from .consumer.consumer import Consumer
 from .errors import BatchTooLarge, InvalidRequest, Refused, UnknownStream
-from .order.calls import LogCalls
+from .global_order.calls import LogCalls
+from .models.conditions import Condition
+from .models.groups import Lease
+from .models.streams import Page, Receipt, producer_from, receipt_from
 from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConfig
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
 from .protocol import wire

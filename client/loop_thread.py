@@ -10,10 +10,10 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import closing, suppress
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
-from .answers.indexes import SearchPage
-from .answers.log import LogPage
-from .answers.streams import Page
 from .errors import ClientUnusable, OutcomeUnknown
+from .models.indexes import SearchPage
+from .models.log import LogPage
+from .models.streams import Page
 from .record import Record
 
 T = TypeVar("T")

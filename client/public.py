@@ -1,25 +1,6 @@
 """The names that `cute_logger` and `cute_logger.client` export."""
 
 from ..common.removed_jobs import RemovedJobs
-from .answers.cluster import ClusterInfo, LimitInfo, NodeInfo
-from .answers.conditions import NoMatch, NoMatchAny, Unchanged
-from .answers.groups import (
-    CommitReceipt,
-    GroupInfo,
-    GroupPosition,
-    JobCounts,
-    Lease,
-    LeaseInfo,
-    TxAppend,
-    TxCommit,
-    TxJob,
-    TxReceipt,
-)
-from .answers.indexes import IndexInfo, QueryResult, SearchPage
-from .answers.jobs import JobInfo
-from .answers.log import LogGap, LogPage
-from .answers.streams import Page, Receipt, StreamInfo
-from .answers.tokens import TokenInfo
 from .async_client import AsyncClient
 from .consumer.consumer import Consumer
 from .errors import (
@@ -63,6 +44,25 @@ from .errors import (
 )
 from .log_handler import LogHandler
 from .loop_thread import SyncIterator
+from .models.cluster import ClusterInfo, LimitInfo, NodeInfo
+from .models.conditions import NoMatch, NoMatchAny, Unchanged
+from .models.groups import (
+    CommitReceipt,
+    GroupInfo,
+    GroupPosition,
+    JobCounts,
+    Lease,
+    LeaseInfo,
+    TxAppend,
+    TxCommit,
+    TxJob,
+    TxReceipt,
+)
+from .models.indexes import IndexInfo, QueryResult, SearchPage
+from .models.jobs import JobInfo
+from .models.log import LogGap, LogPage
+from .models.streams import Page, Receipt, StreamInfo
+from .models.tokens import TokenInfo
 from .producer.producer import BatchingProducer
 from .record import Record
 from .sync_client import Client

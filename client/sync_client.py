@@ -14,13 +14,13 @@ from types import TracebackType
 from typing import Any, Concatenate, ParamSpec, Self, TypeVar
 from weakref import WeakSet
 
-from .answers.indexes import SearchPage
-from .answers.log import LogPage
-from .answers.streams import Page
+from .api.base import DEFAULT_TIMEOUT_S
 from .arguments import checked_items
 from .async_client import CLOSING_S, AsyncClient
-from .calls.base import DEFAULT_TIMEOUT_S
 from .loop_thread import LoopThread, SyncIterator, each_page, each_record
+from .models.indexes import SearchPage
+from .models.log import LogPage
+from .models.streams import Page
 from .producer.producer import BatchingProducer
 from .record import Record
 from .signatures import takes_as

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
-from .answers.groups import TxReceipt
 from .consumer.consumer import Consumer
 from .loop_thread import LoopThread
+from .models.groups import TxReceipt
 from .record import Record
 from .signatures import takes_as
 from .work.job import Job

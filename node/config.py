@@ -11,7 +11,7 @@ from dataclasses import MISSING, dataclass, field, fields
 from typing import Any, Final
 
 from ..common.units import MiB
-from ..replication.partitions import PARTITIONS_MAX
+from ..replication.model.partitions import PARTITIONS_MAX
 from .addresses import Address, is_loopback, is_wildcard, parse_address, parse_names, url_of
 from .setting_values import (
     Choice,

@@ -18,8 +18,8 @@ from typing import Any, Final
 
 import msgspec
 
-from ..replication.derived_work import FAILED, UNDECODABLE
 from ..replication.engine.guards import CHECK_FAILED
+from ..replication.model.derived_work import FAILED, UNDECODABLE
 
 logger = logging.getLogger(__name__)
 

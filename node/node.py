@@ -17,11 +17,11 @@ import sys
 from collections.abc import Callable
 from typing import Final, NoReturn
 
+from ..common.tls.certificates import LOOK_S
 from ..replication.config import ReplicaConfig
 from ..replication.replica import Replica
 from ..replication.runtime.descriptors import descriptor_shares, limit_for
 from ..replication.runtime.memory import give_back_after_rushes
-from ..replication.tls.certificates import LOOK_S
 from ..storage.errors import StorageError
 from ..storage.folder.data_folder import NODE_NAME
 from .config import ConfigError, NodeConfig

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 
-from ..replication.tls.certificates import BadCertificate, Certificates
+from ..common.tls.certificates import BadCertificate, Certificates
 from .config import SETTINGS, ConfigError, NodeConfig
 from .logs import configure_logging
 from .replica_settings import replica_config

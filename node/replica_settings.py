@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import fields
 from typing import Any
 
+from ..common.tls.certificates import Certificates
 from ..replication.config import Limits, ReplicaConfig, Timing
-from ..replication.tls.certificates import Certificates
 from .config import SETTINGS, NodeConfig
 
 

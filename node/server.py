@@ -10,9 +10,9 @@ from typing import Any, cast
 
 from aiohttp import web
 
+from ..common.tls.certificates import Certificates
+from ..common.tls.handshakes import Handshakes, Knocking, listen, stop_listening
 from ..common.units import KiB
-from ..replication.tls.certificates import Certificates
-from ..replication.tls.handshakes import Handshakes, Knocking, listen, stop_listening
 from .frames.answers import problem_frame
 from .frames.codec import PREAMBLE, PREAMBLE_BEGIN
 from .frames.connection import FramedConnection

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Final, TypeAlias
 
 from ..common.units import GiB, KiB, MiB
+from ..replication.model.types import StreamConfig
 from ..replication.state.settings import contradiction
-from ..replication.types import StreamConfig
 from ..storage.batches.batch import BATCH_BYTES_MAX
 from ..storage.batches.codec import CODECS
 from .nearest import unknown

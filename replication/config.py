@@ -8,7 +8,7 @@ from typing import Annotated, TypeAlias
 
 from msgspec import Meta
 
-from .tls.certificates import Certificates
+from ..common.tls.certificates import Certificates
 
 KiB = 1 << 10
 MiB = 1 << 20

@@ -25,29 +25,29 @@ from functools import partial
 from ..storage.errors import StorageError
 from ..storage.filesystem import OS_FILES, FileSystem
 from ..storage.folder.ballast import BallastFiles
-from .calls.alarms import LOOK_S, Alarms
-from .calls.backups import Backups
-from .calls.batch_reads import resolve
-from .calls.groups import Groups
-from .calls.held import HeldTransactions
-from .calls.indexes import Indexes
-from .calls.jobs import Jobs
-from .calls.members import HAND_OVER_TIMEOUT_S, Members
-from .calls.producers import Producers
-from .calls.reads import Reads
-from .calls.rosters import Rosters
-from .calls.status import Status
-from .calls.tokens import Tokens
-from .calls.writes import Writes
+from .api.alarms import LOOK_S, Alarms
+from .api.backups import Backups
+from .api.batch_reads import resolve
+from .api.groups import Groups
+from .api.held import HeldTransactions
+from .api.indexes import Indexes
+from .api.jobs import Jobs
+from .api.members import HAND_OVER_TIMEOUT_S, Members
+from .api.producers import Producers
+from .api.reads import Reads
+from .api.rosters import Rosters
+from .api.status import Status
+from .api.tokens import Tokens
+from .api.writes import Writes
 from .config import Limits, ReplicaConfig, Timing, change
 from .engine.assembly import assemble
 from .engine.engine import Engine, Host
 from .engine.recovery import recover
 from .errors import ReplicationError
-from .measures import Measures
-from .peers.peers import Peers
+from .model.measures import Measures
 from .runtime import clock, descriptors
 from .runtime.runtime import AsyncioRuntime
+from .transport.peers import Peers
 
 
 class Replica:

@@ -12,7 +12,7 @@ from typing import Final, Self
 
 from ..client import Client, Forbidden, LeaseLost
 from ..node.cli.local_cluster import HOST, NodePlace, ask
-from ..replication.partitions import whole_of
+from ..replication.model.partitions import whole_of
 from .local_node import LocalNode
 
 NAMES: Final = ("n1", "n2", "n3")

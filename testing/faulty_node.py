@@ -30,8 +30,8 @@ with quick_imports():
     from ..node.http import app, forward
     from ..node.http.request import Request
     from ..replication import replica
-    from ..replication.peers.peers import Peers
     from ..replication.raft.messages import Message
+    from ..replication.transport.peers import Peers
 
 CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""

@@ -24,7 +24,7 @@ def test_every_module_is_installed_as_it_is_here(package: str) -> None:
     module = importlib.import_module(f"cute_logger.{package}")
     assert module.__file__ is not None
     installed = Path(module.__file__).parent
-    sources = [*(ROOT / package).rglob("*.py"), *(ROOT / package / "page").rglob("*.*")]
+    sources = [*(ROOT / package).rglob("*.py"), *(ROOT / package / "ui").rglob("*.*")]
     for source in sorted(sources):
         copy = installed / source.relative_to(ROOT / package)
         assert copy.exists(), f"{copy} is missing: run pip install -e . again"

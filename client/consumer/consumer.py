@@ -10,11 +10,11 @@ from contextlib import suppress
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
-from ..answers.groups import Lease, TxAppend, TxCommit, TxReceipt
-from ..answers.log import LogPage
-from ..answers.streams import Page
-from ..calls.groups import GroupCalls
+from ..api.groups import GroupCalls
 from ..errors import ClientUnusable, ConditionFailed, CuteError
+from ..models.groups import Lease, TxAppend, TxCommit, TxReceipt
+from ..models.log import LogPage
+from ..models.streams import Page
 from ..record import Record
 from .held_lease import LOOK_S, HeldLease
 

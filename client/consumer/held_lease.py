@@ -12,9 +12,9 @@ import secrets
 from contextlib import suppress
 from typing import Any, NoReturn
 
-from ..answers.groups import Lease
-from ..calls.groups import GroupCalls
+from ..api.groups import GroupCalls
 from ..errors import CuteError, InvalidRequest, LeaseLost, Throttled, UnknownGroup, UnknownStream
+from ..models.groups import Lease
 from ..uptime import uptime_s
 
 _log = logging.getLogger(__name__)

@@ -29,10 +29,10 @@ from eventsourcing.persistence import (
     StoredEvent,
 )
 
-from ..answers.conditions import Condition, NoMatch, Unchanged
-from ..answers.groups import TxAppend
-from ..answers.streams import Receipt
-from ..calls.read_options import PAGE_RECORDS
+from ..api.read_options import PAGE_RECORDS
+from ..models.conditions import Condition, NoMatch, Unchanged
+from ..models.groups import TxAppend
+from ..models.streams import Receipt
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated

@@ -15,7 +15,7 @@ from eventsourcing.persistence import (
     Subscription,
 )
 
-from ..calls.read_options import PAGE_RECORDS
+from ..api.read_options import PAGE_RECORDS
 from ..sync_client import Client
 from .aggregates import CuteAggregateRecorder, notification_of, topic_of
 from .failures import translated

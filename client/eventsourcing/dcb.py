@@ -25,8 +25,8 @@ from eventsourcing.dcb.api import (
 )
 from eventsourcing.persistence import ProgrammingError
 
-from ..answers.conditions import NoMatch, QueryItem, TermValues
-from ..calls.read_options import PAGE_RECORDS
+from ..api.read_options import PAGE_RECORDS
+from ..models.conditions import NoMatch, QueryItem, TermValues
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated

@@ -12,9 +12,9 @@ from typing import Final
 
 from eventsourcing.persistence import DataError, ProgrammingError
 
-from ..answers.streams import StreamInfo
-from ..calls.read_options import PAGE_RECORDS
+from ..api.read_options import PAGE_RECORDS
 from ..errors import BeyondHighWatermark, ClientUnusable, Forbidden, UnknownStream
+from ..models.streams import StreamInfo
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated

@@ -9,9 +9,9 @@ from typing import Final, NamedTuple
 
 from eventsourcing.persistence import IntegrityError, Tracking, TrackingRecorder
 
-from ..answers.conditions import Unchanged
-from ..answers.groups import TxAppend, TxReceipt
 from ..errors import ConditionFailed, UnknownKey
+from ..models.conditions import Unchanged
+from ..models.groups import TxAppend, TxReceipt
 from ..record import Record
 from ..sync_client import Client
 from .failures import translated

@@ -7,8 +7,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, repeat
 
-from ..answers.streams import Receipt
 from ..errors import CuteError
+from ..models.streams import Receipt
 from ..protocol.batches import Packed, RecordRow, pack_rows_aside
 from .bulk import BulkPart
 from .sent_future import SentFuture

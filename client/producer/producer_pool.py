@@ -16,7 +16,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from time import monotonic
 
-from ..answers.streams import Receipt
 from ..errors import (
     OutOfOrderSequence,
     ProducerExpired,
@@ -25,6 +24,7 @@ from ..errors import (
     SessionLost,
     Throttled,
 )
+from ..models.streams import Receipt
 from ..transport.retry import Attempts, settled
 
 PRODUCERS_MAX = 64

@@ -21,13 +21,13 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Protocol
 
-from ..answers.streams import Receipt
 from ..errors import (
     CuteError,
     OutcomeUnknown,
     OutOfOrderSequence,
     Refused,
 )
+from ..models.streams import Receipt
 from ..transport.retry import Attempts, is_worth_repeating, settled, unknown
 from .pending_batch import PendingBatch
 from .producer_pool import PRODUCER_LOST, RegisteredProducer

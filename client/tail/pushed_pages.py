@@ -13,8 +13,8 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from ...common.units import MiB
-from ..answers.streams import Page
 from ..errors import SessionLost, UnknownStream
+from ..models.streams import Page
 from ..partitions import tell_of_partitions
 from ..protocol.batches import Cut, records_in
 from ..protocol.frames import PageHead

@@ -8,7 +8,6 @@ from collections.abc import AsyncGenerator
 from time import monotonic
 from typing import Literal, get_args
 
-from ..answers.streams import Page
 from ..arguments import checked_choice
 from ..errors import (
     BeyondHighWatermark,
@@ -16,6 +15,7 @@ from ..errors import (
     OffsetTrimmed,
     Refused,
 )
+from ..models.streams import Page
 from ..transport.retry import Backoff, is_worth_repeating
 from .pushed_pages import PushedPages
 

@@ -11,7 +11,6 @@ from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Generic, TypeVar
 
-from ..answers.cluster import ClusterInfo, cluster_from
 from ..errors import (
     BatchTooLarge,
     ClientUnusable,
@@ -23,6 +22,7 @@ from ..errors import (
     SessionLost,
     Unavailable,
 )
+from ..models.cluster import ClusterInfo, cluster_from
 from ..partitions import tell_of_partitions
 from ..protocol import wire
 from ..protocol.frames import MalformedFrame, PageHead

@@ -21,8 +21,8 @@ from weakref import WeakSet
 
 import h11
 
-from ..answers.streams import StoredBatches
 from ..errors import ClientUnusable, CuteError
+from ..models.streams import StoredBatches
 from ..protocol import wire
 from .connecting import connected
 from .failures import NoAnswer, NotSent

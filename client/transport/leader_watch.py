@@ -27,7 +27,7 @@ from dataclasses import dataclass
 from itertools import islice
 from time import monotonic
 
-from ..answers.cluster import ClusterInfo
+from ..models.cluster import ClusterInfo
 from .endpoints import Endpoints, base_url
 
 _log = logging.getLogger(__name__)

@@ -12,8 +12,8 @@ import msgpack  # type: ignore[import-untyped]  # it ships no types
 import msgspec
 
 from ...common.removed_jobs import RemovedJobs
-from ..answers.decoding import checked
 from ..errors import ClientUnusable
+from ..models.decoding import checked
 from ..protocol import wire
 from ..record import Record
 from ..transport.call import Call

@@ -13,9 +13,9 @@ from types import TracebackType
 from typing import Self, TypeVar
 
 from ...common.removed_jobs import BEFORE_FIRST_WORKER, RemovedJobs
-from ..answers.groups import TxAppend, TxJob, TxReceipt
-from ..calls.groups import GroupCalls
+from ..api.groups import GroupCalls
 from ..errors import ClientUnusable, CuteError, Gap
+from ..models.groups import TxAppend, TxJob, TxReceipt
 from ..transport.retry import Backoff
 from ..uptime import uptime_s
 from .exchange import Exchange, Said, Taken

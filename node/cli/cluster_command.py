@@ -11,9 +11,9 @@ from typing import Final
 
 import click
 
-from ...client.answers.cluster import ClusterInfo, NodeInfo
-from ...client.calls.cluster import ClusterCalls
+from ...client.api.cluster import ClusterCalls
 from ...client.errors import ClusterUnreachable, CuteError, NoLeader, Unavailable
+from ...client.models.cluster import ClusterInfo, NodeInfo
 from .connect import client_of, json_option, on_loop, reaching, server_option, urls_of
 from .health.findings import Survey, other_clusters
 from .health.quorum import Answer, may_stop

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 import click
 
 if TYPE_CHECKING:
+    from ...client.api.base import Calls
     from ...client.async_client import AsyncClient
-    from ...client.calls.base import Calls
 
 DEFAULT_SERVERS = "http://127.0.0.1:8101,http://127.0.0.1:8102,http://127.0.0.1:8103"
 """The nodes that `cute up` starts."""
@@ -84,7 +84,7 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
 
 def stream_names(ctx: click.Context, _: click.Parameter, incomplete: str) -> list[str]:
     """Return the stream names with this prefix, for shell completion; none without a cluster."""
-    from ...client.calls.streams import StreamCalls
+    from ...client.api.streams import StreamCalls
     from ...client.errors import CuteError
 
     async def ask() -> list[str]:

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...client.calls.groups import GroupCalls
-from ...client.calls.jobs import JobCalls
+from ...client.api.groups import GroupCalls
+from ...client.api.jobs import JobCalls
 from ...client.errors import LeaseLost, UnknownGroup
 from .connect import connected, json_option, on_loop, reaching, server_option, stream_argument
-from .order.log import index_at
+from .global_order.log import index_at
 from .output import print_json, print_result, print_table
 from .positions import Position, PositionType, span_ms
 

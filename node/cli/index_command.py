@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from ...client.calls.indexes import IndexCalls
+from ...client.api.indexes import IndexCalls
 from .connect import json_option, on_loop, reaching, server_option, stream_argument
 from .output import print_json, print_result, print_table
 

@@ -14,9 +14,9 @@ from msgspec.structs import astuple
 from ...client import Record
 from ...common.headers import from_stored
 from ...replication.engine.fenced_folder import fence_of
-from ...replication.inspection.dump import Dump, Row, Selection, UnknownName
-from ...replication.inspection.export import records
-from ...replication.inspection.verification import Verification
+from ...replication.streams.inspection.dump import Dump, Row, Selection, UnknownName
+from ...replication.streams.inspection.export import records
+from ...replication.streams.inspection.verification import Verification
 from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.findings import Finding
 from ...storage.inspection.stopped_folder import StoppedFolder

@@ -31,7 +31,7 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "backup": Command(".copies.backup_command:backup", "Safety copies: create, verify, restore."),
+    "backup": Command(".backup.backup_command:backup", "Safety copies: create, verify, restore."),
     "bench": Command(".bench_command:bench", "Measure a cluster under load."),
     "certs": Command(".certs.command:certs", "Make certificates that nodes speak TLS with."),
     "cluster": Command(".cluster_command:cluster", "Members, leader, progress; leadership."),
@@ -39,10 +39,10 @@ COMMANDS = {
         ".health.doctor_command:doctor", "Is the cluster well, and if not, what is wrong?"
     ),
     "drill": Command("...testing.drill.command:drill", "Do clients survive when nodes fail?"),
-    "export": Command(".copies.lines_command:export", "Print a stream as lines of JSON."),
+    "export": Command(".transfer.lines_command:export", "Print a stream as lines of JSON."),
     "get": Command(".search.command:get", "Print the newest record of a key."),
     "group": Command(".group_command:group", "Consumer groups: offsets, lag, leases."),
-    "import": Command(".copies.lines_command:import_", "Append what `cute export` printed."),
+    "import": Command(".transfer.lines_command:import_", "Append what `cute export` printed."),
     "index": Command(".index_command:index", "Secondary indexes: create, list, remove."),
     "log": Command(".log_command:log", "Look into a stopped node's files; verify them."),
     "node": Command(".node_command:node", "Run one node in the foreground."),

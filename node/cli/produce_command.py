@@ -16,12 +16,12 @@ import click
 
 from ...client import BatchingProducer, CuteError, MixedOutcome, OutcomeUnknown
 from .connect import connected, json_option, on_loop, server_option, stream_argument
-from .copies.fields import Fields
-from .copies.line_records import LineRecords, separator_of
-from .copies.rows import rows_of, rows_option
 from .lines import lines_of, opened
 from .output import Counter, print_json, progress
 from .positions import LocalPath
+from .transfer.fields import Fields
+from .transfer.line_records import LineRecords, separator_of
+from .transfer.rows import rows_of, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
 """The most that is read for one atomic batch; the cluster's own limit is lower."""

@@ -22,9 +22,9 @@ from ...client.protocol.wire import json_shape
 from ...common.moments import END_MS
 from ...common.units import MiB
 from .connect import connected, is_pattern, on_loop, server_option, stream_argument
-from .order.gaps import ReadPages, past_gaps, skip_gaps_option
-from .order.log import read_order, tail_order
-from .order.partitions import by_time
+from .global_order.gaps import ReadPages, past_gaps, skip_gaps_option
+from .global_order.log import read_order, tail_order
+from .global_order.partitions import by_time
 from .output import progress
 from .positions import Position, PositionType, tell_of_each
 

@@ -12,7 +12,7 @@ import click
 from ...common.units import about_size
 from ...replication.engine.fenced_folder import fence_in, overrule, rejoin
 from ...replication.engine.forced_recovery import EVENTS, Recovery, force
-from ...replication.inspection.survey import StreamExtent, Survey, survey
+from ...replication.streams.inspection.survey import StreamExtent, Survey, survey
 from ...storage.errors import FolderLocked, StorageError
 from ...storage.inspection.stopped_folder import StoppedFolder
 from ..addresses import Address

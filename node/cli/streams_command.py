@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
+from ...client.api.streams import StreamCalls
 from ...client.arguments import checked_patterns
-from ...client.calls.streams import StreamCalls
 from ...common.units import about_duration
-from ...replication.patterns import Patterns
+from ...replication.model.patterns import Patterns
 from .connect import json_option, on_loop, reaching, server_option, stream_names
 from .output import Size, Span, Timestamp, print_facts, print_json, print_result, print_table
 

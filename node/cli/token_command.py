@@ -9,7 +9,7 @@ from dataclasses import asdict
 
 import click
 
-from ...client.calls.tokens import TokenCalls
+from ...client.api.tokens import TokenCalls
 from ...client.errors import CuteError
 from ...common.moments import moment_text
 from ...common.units import parse_size, parse_span_ms

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from ...replication.types import Receipt
+from ...replication.model.types import Receipt
 from ..requests.admission.context import Context
 from ..requests.problems import RETRY_AFTER_S, Problem, describe
 from ..requests.reads.pages import Page

@@ -17,8 +17,8 @@ import msgspec
 from msgspec import UnsetType
 
 from ...replication.errors import ReplicationError
+from ...replication.model.types import Append, Receipt
 from ...replication.replica import Replica
-from ...replication.types import Append, Receipt
 from ..requests.admission.access import ANYBODY, Caller
 from ..requests.admission.context import Context
 from ..requests.names import checked_key, checked_name

@@ -47,7 +47,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from ...common.units import MiB
-from ...replication.types import Receipt
+from ...replication.model.types import Receipt
 from ...storage.filesystem import Buffer
 from ..requests.queries import INTEGER_MAX, Count, Timeout
 

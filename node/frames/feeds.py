@@ -20,7 +20,7 @@ from msgspec import UNSET
 
 from ...common.units import KiB, MiB
 from ...replication.errors import ReplicationError
-from ...replication.types import StreamInfo
+from ...replication.model.types import StreamInfo
 from ..requests.admission.access import Caller
 from ..requests.admission.context import Context
 from ..requests.problems import Problem, problem_of

@@ -8,7 +8,7 @@ from contextlib import suppress
 from aiohttp import web
 
 from ...replication.errors import StreamExists, UnknownStream
-from ...replication.types import Append, Receipt
+from ...replication.model.types import Append, Receipt
 from ..stream_settings import complete_stream_config
 from .audited import audited
 from .request import Request

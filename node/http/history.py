@@ -9,7 +9,7 @@ from typing import Final
 
 import msgspec
 
-from ...replication.measures import Durations, Vitals
+from ...replication.model.measures import Durations, Vitals
 from ..requests.admission.context import Context
 
 PERIOD_S: Final = 2.0

@@ -13,10 +13,8 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from ...replication.cluster_status import ClusterStatus, NodeStatus
-from ...replication.state.index_definitions import IndexInfo
-from ...replication.state.tokens import Role
-from ...replication.types import (
+from ...replication.model.cluster_status import ClusterStatus, NodeStatus
+from ...replication.model.types import (
     CommitReceipt,
     GroupInfo,
     GroupPosition,
@@ -25,6 +23,8 @@ from ...replication.types import (
     StreamInfo,
     TransactionReceipt,
 )
+from ...replication.state.index_definitions import IndexInfo
+from ...replication.state.tokens import Role
 from ..requests.names import check_names
 from ..requests.problems import Problem
 from ..requests.queries import (
@@ -60,7 +60,7 @@ from .handlers import (
     tokens,
     tx,
 )
-from .handlers.order import forms, log
+from .handlers.global_order import forms, log
 from .request import Request, read_query
 
 

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from ...replication.calls.backups import BACKUPS
+from ...replication.api.backups import BACKUPS
 from ...replication.engine.forced_recovery import EVENTS
 from ...replication.state.tokens import Role
 from ..requests.admission.access import Caller

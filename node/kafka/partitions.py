@@ -7,8 +7,8 @@ from functools import lru_cache
 from typing import Final
 
 from ...replication.errors import unknown_stream
-from ...replication.partitions import partition_name, whole_of
-from ...replication.types import StreamConfig
+from ...replication.model.partitions import partition_name, whole_of
+from ...replication.model.types import StreamConfig
 from ..requests.admission.context import Context
 from ..requests.names import GROUP_NAME
 from .protocol.errors import UNKNOWN_TOPIC_ID, Refusal

@@ -11,7 +11,7 @@ import asyncio
 from typing import Final, NamedTuple
 
 from ...replication.errors import Throttled
-from ...replication.kafka_ids import KAFKA_SEQUENCES
+from ...replication.model.kafka_ids import KAFKA_SEQUENCES
 from ...storage.batches.kafka import KafkaBatch
 
 PIPELINES_MAX: Final = 100_000

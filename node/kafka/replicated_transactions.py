@@ -18,7 +18,7 @@ from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Final, cast
 
-from ...replication.calls.held import HeldTransactions
+from ...replication.api.held import HeldTransactions
 from ...replication.errors import (
     OutOfOrderSequence,
     ProducerExpired,
@@ -27,12 +27,12 @@ from ...replication.errors import (
     ReplicationError,
     TransactionEnded,
 )
-from ...replication.rosters import Committer
+from ...replication.model.rosters import Committer
+from ...replication.model.types import Append, OffsetCommit
 from ...replication.state.commands import Part
 from ...replication.state.kafka.held import REFUSED_MAX
 from ...replication.state.kafka.parts import overtakes
 from ...replication.state.producers import TransactionState
-from ...replication.types import Append, OffsetCommit
 from ..requests.admission.context import Context
 from ..requests.problems import Problem
 from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal

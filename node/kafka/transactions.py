@@ -21,14 +21,14 @@ from ...replication.errors import (
     Refused,
     TransactionEnded,
 )
-from ...replication.kafka_ids import KAFKA_SEQUENCES
-from ...replication.limits import LIMITS
-from ...replication.rosters import Committer
+from ...replication.model.kafka_ids import KAFKA_SEQUENCES
+from ...replication.model.limits import LIMITS
+from ...replication.model.rosters import Committer
+from ...replication.model.types import Append, OffsetCommit, Transaction
 from ...replication.state.commands import Part
 from ...replication.state.kafka.held import REFUSED_MAX, TIMEOUT_MS
 from ...replication.state.kafka.parts import PART_BYTES
 from ...replication.state.producers import TransactionState
-from ...replication.types import Append, OffsetCommit, Transaction
 from ..requests.admission.context import Budget, Context
 from .protocol.errors import POLICY_VIOLATION, Refusal
 

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
-from ...replication.patterns import is_order
+from ...replication.model.patterns import is_order
 from .problems import Problem, invalid
 
 _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)

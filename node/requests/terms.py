@@ -11,7 +11,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ...replication.types import AskedItems, AskedTerm
+from ...replication.model.types import AskedItems, AskedTerm
 from ...storage.indexes.values import TermType
 from .names import checked_index
 from .problems import invalid

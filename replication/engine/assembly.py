@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from ...storage.filesystem import FileSystem
 from ..config import ReplicaConfig
-from ..measures import Measures
+from ..model.measures import Measures
 from ..raft.core import RaftCore
 from ..raft.following import Machine
 from ..raft.gate import Gate

@@ -21,22 +21,22 @@ from concurrent.futures import Future
 from functools import partial
 
 from .. import levels
-from ..compaction.compactor import Compactor
 from ..config import shared_settings
-from ..disk.capacity import COPIES, Capacity
-from ..disk.checkpoints import Persistence
-from ..disk.forecast import Forecast
-from ..disk.work_context import WorkContext
-from ..indexes.files import IndexFiles
-from ..indexes.indexer import Indexer
 from ..raft.messages import Message, RepairData, RepairRead, SnapshotData, SnapshotRead
-from ..repair.repairs import Repairs
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
-from ..snapshots.exchange import SnapshotExchange
-from ..snapshots.neighbours import Neighbours
 from ..state import retention
 from ..state.commands import Tick
+from ..streams.compaction.compactor import Compactor
+from ..streams.disk.capacity import COPIES, Capacity
+from ..streams.disk.checkpoints import Persistence
+from ..streams.disk.forecast import Forecast
+from ..streams.disk.work_context import WorkContext
+from ..streams.indexes.files import IndexFiles
+from ..streams.indexes.indexer import Indexer
+from ..streams.repair.repairs import Repairs
+from ..streams.snapshots.exchange import SnapshotExchange
+from ..streams.snapshots.neighbours import Neighbours
 from .clocks import Clocks
 from .follower_lag import FollowerLag
 from .leftovers import Leftovers

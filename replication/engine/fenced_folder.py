@@ -17,9 +17,9 @@ from ...storage.inspection.stopped_folder import StoppedFolder
 from ...storage.segments.names import STORE_SUFFIX, generation_of
 from ...storage.segments.store import Store
 from ..config import ReplicaConfig
-from ..inspection.export import shared_until
-from ..partitions import partitions_of, whole_of
-from ..snapshots.staging import keep_as_piece
+from ..model.partitions import partitions_of, whole_of
+from ..streams.inspection.export import shared_until
+from ..streams.snapshots.staging import keep_as_piece
 from .forced_recovery import NotConfirmed, apply_all, write_applied
 from .recovery import Recovered, open_folder
 

@@ -27,12 +27,12 @@ from ...storage.folder.node_mark import Succession
 from ...storage.inspection.stopped_folder import StoppedFolder
 from .. import levels
 from ..config import Address, ReplicaConfig
-from ..inspection.survey import StreamExtent, extents, replay
 from ..raft.members import Config, bootstrapped_anew, succeeding
 from ..state.commands import AppendBatch, Command, CreateStream, encode_commands
 from ..state.dedupe import body_digest
 from ..state.machine import StateMachine
 from ..state.sections import Snapshot
+from ..streams.inspection.survey import StreamExtent, extents, replay
 from .recovery import Recovered, open_folder
 
 EVENTS = "_recoveries"

@@ -20,7 +20,8 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from ..errors import ConditionFailed, Refused
-from ..partitions import whole_of
+from ..model.partitions import whole_of
+from ..model.types import NoRecord
 from ..state.commands import (
     AddPartitions,
     AppendBatch,
@@ -34,7 +35,6 @@ from ..state.machine import StateMachine
 from ..state.repeats import FirstReceipt, may_be_repeat
 from ..state.stream import Stream
 from ..state.transactions import blame
-from ..types import NoRecord
 from .matching import Excluded, Group, Matcher
 
 logger = logging.getLogger(__name__)

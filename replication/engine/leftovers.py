@@ -17,10 +17,10 @@ from concurrent.futures import Future
 from typing import Final
 
 from ...storage.folder.data_folder import ASIDE_SUFFIX
-from ..disk.work_context import WorkContext
 from ..runtime import clock
 from ..runtime.runtime import WorkerThread
-from ..snapshots.staging import Staging
+from ..streams.disk.work_context import WorkContext
+from ..streams.snapshots.staging import Staging
 
 logger = logging.getLogger(__name__)
 

@@ -15,10 +15,10 @@ from functools import partial
 
 from ...storage.errors import Damaged
 from ...storage.wal.wal import Entry, Flush
-from ..disk.capacity import Capacity
-from ..disk.work_context import WorkContext
 from ..runtime import clock
 from ..runtime.runtime import Runtime, WorkerThread
+from ..streams.disk.capacity import Capacity
+from ..streams.disk.work_context import WorkContext
 
 logger = logging.getLogger(__name__)
 

@@ -13,15 +13,15 @@ from ...storage.folder.data_folder import DataFolder, set_aside
 from ...storage.wal.segment import list_segments
 from ...storage.wal.wal import Wal
 from ..config import ReplicaConfig
-from ..disk.stream_files import StreamFiles
-from ..indexes.files import IndexFiles
 from ..raft.members import Config, Member, Members, decode_config
 from ..raft.upstream import COMMAND, MEMBERS
-from ..snapshots.staging import finish_install, is_fetching
 from ..state import sections as snapshot
 from ..state.commands import InitCluster, decode_commands
 from ..state.machine import StateMachine
 from ..state.recent import Recent
+from ..streams.disk.stream_files import StreamFiles
+from ..streams.indexes.files import IndexFiles
+from ..streams.snapshots.staging import finish_install, is_fetching
 
 logger = logging.getLogger(__name__)
 

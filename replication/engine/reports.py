@@ -10,14 +10,14 @@ import math
 from dataclasses import dataclass
 
 from .. import levels
-from ..cluster_status import Health
-from ..disk.capacity import Capacity
-from ..measures import Measures
+from ..model.cluster_status import Health
+from ..model.measures import Measures
 from ..raft.core import RaftCore
 from ..raft.messages import Hello, Report
-from ..repair.repairs import Repairs
 from ..runtime import clock
-from ..snapshots.neighbours import Distant
+from ..streams.disk.capacity import Capacity
+from ..streams.repair.repairs import Repairs
+from ..streams.snapshots.neighbours import Distant
 from .clocks import Clocks
 from .follower_lag import FollowerLag
 

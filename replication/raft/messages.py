@@ -22,9 +22,9 @@ import xxhash
 from ...storage.folder.node_mark import Succession
 from ...storage.numbers import Number
 from ...storage.wal.wal import Entry
-from ..cluster_status import Health
 from ..config import Port
 from ..levels import FIRST_LEVEL
+from ..model.cluster_status import Health
 
 FRAME_BYTES_MAX = 64 << 20
 FRAME_HEAD = struct.Struct("<IQ")

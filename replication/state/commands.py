@@ -21,9 +21,9 @@ from ...storage.batches.codec import CODEC_NONE
 from ...storage.numbers import NUMBER_MAX, Number
 from ..errors import BadEntry, InvalidRequest
 from ..levels import Level
-from ..partitions import PARTITIONS_MAX
-from ..rosters import Committer, Roster
-from ..types import DoneJobs, LeasedJobs, ReturnedJobs
+from ..model.partitions import PARTITIONS_MAX
+from ..model.rosters import Committer, Roster
+from ..model.types import DoneJobs, LeasedJobs, ReturnedJobs
 from .compacted_run import CompactedRun
 from .tokens import Token
 

@@ -34,9 +34,9 @@ from ..errors import (
     Refused,
     UnknownGroup,
 )
-from ..limits import LIMITS, refusal
-from ..patterns import is_order
-from ..types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
+from ..model.limits import LIMITS, refusal
+from ..model.patterns import is_order
+from ..model.types import CommitReceipt, GroupPosition, LeaseGrant, LeaseInfo
 from .commands import AcquireLease, CommitOffset, ReleaseLease, Timestamp
 from .jobs import JobTable
 from .jobs.queue import JobQueue

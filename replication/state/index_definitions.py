@@ -1,6 +1,7 @@
 """Definitions of secondary indexes, part of the replicated state.
 
-Their contents are not: every node builds those for itself (`replication/indexes/indexer.py`).
+Their contents are not: every node builds those for itself
+(`replication/streams/indexes/indexer.py`).
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from typing import Final
 
 from ...storage.numbers import Number
 from ..errors import InvalidRequest
-from ..limits import LIMITS
+from ..model.limits import LIMITS
 
 BTREE: Final = "btree"
 BLOOM: Final = "bloom"

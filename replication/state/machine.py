@@ -32,7 +32,6 @@ from ...storage.batches.batch import build_batch
 from ...storage.batches.codec import CODEC_LINK
 from ...storage.batches.link import link_body
 from .. import levels
-from ..epochs import Epochs, FirstEpochs, Start
 from ..errors import (
     BeyondHighWatermark,
     InvalidRequest,
@@ -45,12 +44,12 @@ from ..errors import (
     unknown_index,
     unknown_stream,
 )
-from ..kafka_ids import kafka_base
-from ..limits import refusal as limit_refusal
-from ..partitions import partition_name, partitions_of, whole_of
-from ..patterns import is_order
-from ..raft.members import Config
-from ..types import (
+from ..model.epochs import Epochs, FirstEpochs, Start
+from ..model.kafka_ids import kafka_base
+from ..model.limits import refusal as limit_refusal
+from ..model.partitions import partition_name, partitions_of, whole_of
+from ..model.patterns import is_order
+from ..model.types import (
     CommitReceipt,
     DoneJobs,
     LeasedJobs,
@@ -61,6 +60,7 @@ from ..types import (
     TakenJobs,
     TransactionReceipt,
 )
+from ..raft.members import Config
 from . import settings as policy
 from .commands import (
     AcquireLease,
@@ -99,14 +99,14 @@ from .commands import (
 from .compacted_run import CompactedRun
 from .dedupe import Appended
 from .disk_backlog import DiskBacklog
+from .global_order.positions import order_as_stream
+from .global_order.removals import Removals
 from .groups import GroupTable
 from .index_definitions import INDEXES_MAX, IndexDefinition, refusal_to_replace
 from .jobs.queue import JobQueue, later
 from .kafka.held import HeldTable
 from .kafka.parts import Commit
 from .kafka.rosters import RosterTable
-from .order.positions import order_as_stream
-from .order.removals import Removals
 from .producers import KAFKA_EPOCH_MAX, ProducerTable, TransactionState
 from .recent import Recent
 from .repeats import FirstReceipt, receipt, repeat_of, transaction_receipt

@@ -32,8 +32,8 @@ from ..errors import (
     fenced,
     out_of_order,
 )
-from ..kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
-from ..limits import LIMITS, refusal
+from ..model.kafka_ids import KAFKA_IDS, KAFKA_SEQUENCES, is_later
+from ..model.limits import LIMITS, refusal
 from .dedupe import Appended
 
 PRODUCERS_MAX: Final = LIMITS["producers"].most

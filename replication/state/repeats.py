@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from ...storage.batches.codec import CODEC_KAFKA
 from ..errors import Refused
-from ..types import Receipt, TransactionReceipt
+from ..model.types import Receipt, TransactionReceipt
 from .commands import AppendBatch, Command, Transact
 from .dedupe import Appended
 from .groups import commit_receipt

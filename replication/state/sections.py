@@ -19,20 +19,20 @@ from ...storage.batches.batch import BODY_BYTES_MAX, CHAIN_START
 from ...storage.errors import StorageError
 from ...storage.log.log import LogState
 from ...storage.numbers import Number
-from ..epochs import Epochs, FirstEpochs
 from ..levels import FIRST_LEVEL, Level
-from ..patterns import is_order
+from ..model.epochs import Epochs, FirstEpochs
+from ..model.patterns import is_order
 from ..raft.members import Config
 from .commands import Timestamp
 from .compacted_run import CompactedRun
 from .dedupe import Appended
+from .global_order.removals import RemovalRows
 from .groups import GroupMeta
 from .index_definitions import IndexDefinition
 from .jobs import JobRows, sections_of
 from .kafka.parts import Held
 from .kafka.rosters import RosterRows, roster_sections
 from .machine import StateMachine
-from .order.removals import RemovalRows
 from .positions import Row as GroupRow
 from .positions import rows_of
 from .producers import ProducerRow, producer_rows

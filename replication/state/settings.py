@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from ...storage.batches.batch import BODY_BYTES_MAX
-from ..types import StreamConfig
+from ..model.types import StreamConfig
 
 IMMUTABLE: Final = "immutable"
 POLICY: Final = "cleanup.policy"

@@ -9,7 +9,6 @@ from typing import NamedTuple
 from ...storage.batches.batch import CHAIN_START, Batch
 from ...storage.log.log import LogConfig
 from ...storage.numbers import Number
-from ..epochs import Epochs
 from ..errors import (
     ConditionFailed,
     InvalidRequest,
@@ -18,8 +17,9 @@ from ..errors import (
     StreamReplaced,
     stream_replaced,
 )
-from ..limits import LIMITS
-from ..types import StreamConfig, StreamInfo
+from ..model.epochs import Epochs
+from ..model.limits import LIMITS
+from ..model.types import StreamConfig, StreamInfo
 from . import settings as policy
 from .commands import AppendBatch, CommitOffset
 from .dedupe import KeyTable

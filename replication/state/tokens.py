@@ -13,7 +13,7 @@ from msgspec import Meta
 
 from ...storage.numbers import Number
 from ..errors import InvalidRequest, Refused, UnknownToken
-from ..limits import LIMITS, refusal
+from ..model.limits import LIMITS, refusal
 
 Role: TypeAlias = Literal["read", "write", "admin"]
 """A token's role; each includes the rights of those before it."""

@@ -19,8 +19,8 @@ from ..errors import (
     Refused,
     unknown_stream,
 )
-from ..limits import LIMITS
-from ..types import CommitReceipt, DoneJobs
+from ..model.limits import LIMITS
+from ..model.types import CommitReceipt, DoneJobs
 from .commands import AppendBatch, Transact
 from .dedupe import Appended
 from .groups import GroupTable

@@ -1,7 +1,7 @@
 """Compact a log: keep only the newest record of each key.
 
-A cluster does the same in steps between other work (`replication/compaction`): the leader decides,
-and every node makes the same segments.
+A cluster does the same in steps between other work (`replication/streams/compaction`): the
+leader decides, and every node makes the same segments.
 """
 
 from __future__ import annotations

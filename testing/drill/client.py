@@ -15,10 +15,10 @@ from typing import Any, Final, TypeAlias
 from msgspec import structs
 
 from ...client import AsyncClient, Page, Receipt, Record, Refused, TxAppend, TxReceipt
-from ...client.calls.read_options import ReadOptions
+from ...client.api.read_options import ReadOptions
 from ...client.producer.producer import BatchingProducer
 from ...client.record import records_of
-from ...replication.sim.checks.history import Outcome
+from ..sim.engine.checks.history import Outcome
 from .observations import HEADER, Append, Observations, Read, mark_of
 
 Value: TypeAlias = Record | bytes | str | None

@@ -16,8 +16,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from operator import attrgetter, itemgetter
 from typing import TypeAlias
 
-from ...replication.sim.checks.history import History, Operation, Outcome
-from ...replication.types import Receipt
+from ...replication.model.types import Receipt
+from ..sim.engine.checks.history import History, Operation, Outcome
 from .observations import Append, Observations, Read, Served, Violation
 
 ByNode: TypeAlias = Mapping[str, Served]

@@ -17,7 +17,7 @@ from typing import Any, Final
 import aiohttp
 
 from ...client import AsyncClient, OutcomeUnknown, Refused
-from ...replication.sim.checks.history import Outcome
+from ..sim.engine.checks.history import Outcome
 from .observations import Append, Observations, Read, mark_of
 from .one_node import http_session
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import msgspec
 import xxhash
 
-from ...replication.sim.checks.history import Outcome
+from ..sim.engine.checks.history import Outcome
 
 HEADER: Final = "drill"
 

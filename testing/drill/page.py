@@ -17,7 +17,7 @@ from .faults import FAULTS
 from .timeline import OUTAGE_S, STYLE, timeline
 
 VIOLATIONS_SHOWN: Final = 20
-_NODE_PAGE: Final = Path(__file__).parents[2] / "node" / "page"
+_NODE_PAGE: Final = Path(__file__).parents[2] / "node" / "ui"
 _DOTS: Final = {"PASS": "good", "FAIL": "bad", "VACUOUS": "warn"}
 
 

@@ -8,11 +8,11 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Any, Final
 
-from ...client.answers.groups import TxAppend, TxCommit, TxJob, TxReceipt
-from ...client.answers.streams import Receipt
 from ...client.async_client import AsyncClient
 from ...client.consumer.consumer import Consumer
 from ...client.errors import CuteError
+from ...client.models.groups import TxAppend, TxCommit, TxJob, TxReceipt
+from ...client.models.streams import Receipt
 from ...client.producer.send_window import SendWindow
 from ...client.record import Record
 from ...client.work.job import Job

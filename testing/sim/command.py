@@ -16,9 +16,9 @@ import click
 from ...common.units import duration_text, parse_span_ms
 from ...node.cli.output import print_json, print_table
 from ...node.setting_values import Number
-from ...replication.sim.modes import MODES
-from ...replication.sim.runner import Result, simulate
 from .app_seeds import play_seeds, report
+from .engine.modes import MODES
+from .engine.runner import Result, simulate
 from .plan import FAULTS, USUAL_FAULTS, Plan
 
 FAILURES_SHOWN = 20

@@ -26,8 +26,8 @@ from ...replication.config import ReplicaConfig
 from ...replication.engine.forced_recovery import force
 from ...replication.replica import Replica
 from ...replication.runtime import mapped, memory
-from ...replication.sim.world.disk import SimDisk
 from ...storage.filesystem import FileSystem
+from .engine.world.disk import SimDisk
 from .system import tcp
 from .system.chance import real_thread_time
 from .system.kernel import Fiber, Process, kernel

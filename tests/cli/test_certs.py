@@ -6,8 +6,8 @@ import os
 import stat
 from pathlib import Path
 
+from cute_logger.common.tls.certificates import Certificates
 from cute_logger.node.cli.certs.authority import write
-from cute_logger.replication.tls.certificates import Certificates
 from support.certificates import certified, files_of, settings_of
 from support.command import cute, cute_here
 from support.owners import OWNER, as_root, give_away, of_others

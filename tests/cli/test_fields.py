@@ -8,7 +8,7 @@ import click
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.copies.fields import Fields
+from cute_logger.node.cli.transfer.fields import Fields
 from support.command import cute, cute_here
 
 NOON = 1_769_860_800_000

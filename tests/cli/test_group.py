@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 
 from cute_logger.client import AsyncClient, GroupInfo, Record
-from cute_logger.client.calls.groups import GroupCalls
+from cute_logger.client.api.groups import GroupCalls
 from support.command import cute_here
 
 

@@ -10,9 +10,9 @@ from tempfile import TemporaryFile
 import pytest
 
 from cute_logger.client import Record
-from cute_logger.node.cli.copies.importing import record_in
-from cute_logger.node.cli.copies.other_forms import form_of
-from cute_logger.node.cli.copies.rows import rows_of
+from cute_logger.node.cli.transfer.importing import record_in
+from cute_logger.node.cli.transfer.other_forms import form_of
+from cute_logger.node.cli.transfer.rows import rows_of
 
 NOON = 1_769_860_800_000
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 import pytest
 
-from cute_logger.node.cli.copies.rows import rows_of
+from cute_logger.node.cli.transfer.rows import rows_of
 
 ROWS = 30_000
 """More than is read at a time."""

@@ -12,7 +12,7 @@ import pytest
 from msgspec import inspect
 
 from cute_logger import ClusterInfo, Lease, NodeInfo, Receipt
-from cute_logger.client.answers import cluster, groups, indexes, jobs, streams, tokens
+from cute_logger.client.models import cluster, groups, indexes, jobs, streams, tokens
 from cute_logger.client.protocol.wire import MalformedAnswer
 from cute_logger.node.http.bodies import Form
 from cute_logger.node.http.routes import ROUTES
@@ -118,7 +118,7 @@ def test_the_client_has_every_field_that_a_node_answers(answer: Answer, *, nulls
     sent = body if answer.listed_in is None else body[answer.listed_in]
     missing = set(lacking(sent, answer.decode(body)))
     assert missing == answer.untaken, (
-        f"add {missing - answer.untaken} to the answer's class in client/answers/, with a default;"
+        f"add {missing - answer.untaken} to the answer's class in client/models/, with a default;"
         " or list it here as untaken"
     )
 

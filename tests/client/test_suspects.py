@@ -14,8 +14,8 @@ from cute_logger.client import Record
 from cute_logger.client.work import worker as worker_module
 from cute_logger.client.work.exchange import Exchange, Said, Taken
 from cute_logger.client.work.worker import Worker
+from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs, TakenJobs
 from cute_logger.replication.state.commands import OfferJobs, WorkJobs
-from cute_logger.replication.types import LeasedJobs, ReturnedJobs, TakenJobs
 from support.group_feed import GroupFeed
 
 JOBS = 25

@@ -15,11 +15,11 @@ import aiohttp
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.calls.backups import BackupCalls
-from cute_logger.node.cli.copies import taking
-from cute_logger.node.cli.copies.catalog import load, names_in
-from cute_logger.node.cli.copies.location import Folder
-from cute_logger.node.cli.copies.restoring import check
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.node.cli.backup import taking
+from cute_logger.node.cli.backup.catalog import load, names_in
+from cute_logger.node.cli.backup.location import Folder
+from cute_logger.node.cli.backup.restoring import check
 from cute_logger.node.cli.output import ByteBar
 from support.command import cute
 from support.processes import ProcessCluster, http

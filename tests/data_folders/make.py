@@ -26,8 +26,8 @@ from pathlib import Path
 from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
+from cute_logger.replication.model.types import Append, ProducerStamp, Receipt
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.types import Append, ProducerStamp, Receipt
 from cute_logger.storage import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.wal.frame import FrameKind, WalFrameEncoder, read_seed

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
-from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.storage.filesystem import File
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 READ_BYTES_MAX = 4 << 20
 """More than this may be asked for only where the file has it: a read allocates what it is asked

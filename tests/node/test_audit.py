@@ -10,9 +10,9 @@ import aiohttp
 import pytest
 
 from cute_logger.client import AsyncClient, Forbidden
-from cute_logger.client.calls.backups import BackupCalls
-from cute_logger.node.cli.copies import taking
-from cute_logger.node.cli.copies.location import Folder
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.node.cli.backup import taking
+from cute_logger.node.cli.backup.location import Folder
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.node.http.origin import ORIGIN
 from cute_logger.node.requests.admission import audit

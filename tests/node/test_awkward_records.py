@@ -24,10 +24,10 @@ from cute_logger.common.headers import HEADER_LIST, from_stored, mapping_of, pai
 from cute_logger.common.moments import NOT_BEFORE
 from cute_logger.common.units import MiB
 from cute_logger.node.http.handlers import events, reads
-from cute_logger.node.http.handlers.order import forms
+from cute_logger.node.http.handlers.global_order import forms
 from cute_logger.node.requests.writes.jobs import STREAM_ID
-from cute_logger.replication.calls import jobs
-from cute_logger.replication.types import Append
+from cute_logger.replication.api import jobs
+from cute_logger.replication.model.types import Append
 from cute_logger.storage.batches import kafka_batch as conversion
 from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, Batch
 from cute_logger.storage.batches.codec import CODEC_ZSTD, pack

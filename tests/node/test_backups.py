@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient
-from cute_logger.client.calls.backups import BackupCalls
-from cute_logger.node.cli.copies import catalog, taking
-from cute_logger.node.cli.copies.catalog import Backup, BadBackup
-from cute_logger.node.cli.copies.location import Folder, InvalidLocation, ObjectStorage, location_at
-from cute_logger.node.cli.copies.point_in_time import PointInTimeRestore, RestorePoint, around
-from cute_logger.node.cli.copies.restoring import build, check
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.node.cli.backup import catalog, taking
+from cute_logger.node.cli.backup.catalog import Backup, BadBackup
+from cute_logger.node.cli.backup.location import Folder, InvalidLocation, ObjectStorage, location_at
+from cute_logger.node.cli.backup.point_in_time import PointInTimeRestore, RestorePoint, around
+from cute_logger.node.cli.backup.restoring import build, check
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.storage.errors import WrongFormat
 from support.command import cute_here

@@ -17,7 +17,7 @@ from cute_logger.node.frames.append_call import AppendCall
 from cute_logger.node.frames.codec import FrameReader
 from cute_logger.node.requests.queries import ReadQuery
 from cute_logger.node.requests.reads import pages
-from cute_logger.replication.types import Append
+from cute_logger.replication.model.types import Append
 from cute_logger.storage.batches.record import Record, encode_records
 
 TO_THE_QUEUE_MAX = 52

@@ -22,9 +22,9 @@ from cute_logger.client import (
 from cute_logger.node.http.handlers import records as handlers
 from cute_logger.node.requests.problems import invalid
 from cute_logger.node.requests.writes import conditions as parsing
-from cute_logger.replication.calls import conditions
-from cute_logger.replication.search.searches import Searches
-from cute_logger.replication.types import Append, NoRecord
+from cute_logger.replication.api import conditions
+from cute_logger.replication.model.types import Append, NoRecord
+from cute_logger.replication.streams.search.searches import Searches
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.codec import CODEC_KAFKA
 from cute_logger.storage.batches.record import Record, encode_records

@@ -8,7 +8,7 @@ from typing import Any
 from aiokafka import AIOKafkaConsumer
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.compaction.schedule import pass_over
+from cute_logger.replication.streams.compaction.schedule import pass_over
 from support.replicas import kafka_append_of
 
 STREAM = "/v1/streams/state"

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.search import parts, scan
+from cute_logger.replication.streams.search import parts, scan
 
 INDEXES = "/v1/streams/orders/indexes"
 SEARCH = "/v1/streams/orders/search"

@@ -12,7 +12,7 @@ import pytest
 
 from cute_logger.client.protocol.batches import RecordRow, pack_rows
 from cute_logger.client.record import record_of
-from cute_logger.replication.types import Append, JobsWork, LeasedJobs
+from cute_logger.replication.model.types import Append, JobsWork, LeasedJobs
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 

@@ -9,9 +9,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.client.answers.cluster import cluster_from
+from cute_logger.client.models.cluster import cluster_from
 from cute_logger.node.cli.health.findings import Survey, diagnose
-from cute_logger.replication.calls import status
+from cute_logger.replication.api import status
 from support.applied import lower
 
 RECORDS = "/v1/streams/orders/records"

@@ -11,9 +11,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.node.http.routes import ROUTES
-from cute_logger.replication.compaction.schedule import pass_over
-from cute_logger.replication.measures import Durations, Vitals
-from cute_logger.replication.repair import scrub
+from cute_logger.replication.model.measures import Durations, Vitals
+from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.repair import scrub
 from tools.reference.pages import declared_metrics
 
 RECORDS = "/v1/streams/orders/records"

@@ -20,8 +20,8 @@ from cute_logger.replication.errors import (
     TransactionEnded,
 )
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.model.types import OffsetCommit, Receipt, Transaction
 from cute_logger.replication.state.producers import TransactionState
-from cute_logger.replication.types import OffsetCommit, Receipt, Transaction
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX, parse_batch
 from cute_logger.storage.batches.codec import CODEC_NONE
 from cute_logger.storage.batches.kafka import (

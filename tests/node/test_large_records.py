@@ -15,17 +15,17 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 
 from cute_logger import AsyncClient, BatchTooLarge, RecordTooLarge, TxAppend
-from cute_logger.client.calls.backups import BackupCalls
+from cute_logger.client.api.backups import BackupCalls
 from cute_logger.client.protocol import wire
 from cute_logger.client.protocol.batches import pack_rows
-from cute_logger.node.cli.copies import catalog, taking
-from cute_logger.node.cli.copies.location import Folder
-from cute_logger.node.cli.copies.restoring import check
+from cute_logger.node.cli.backup import catalog, taking
+from cute_logger.node.cli.backup.location import Folder
+from cute_logger.node.cli.backup.restoring import check
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.node.requests.reads import freshness
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.state.commands import CreateStream, RaiseLevel
-from cute_logger.replication.types import Append
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX
 from cute_logger.storage.batches.record import Record, encode_records
 from support.applied import Applied

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.copies.importing import Importing
+from cute_logger.node.cli.transfer.importing import Importing
 from support.command import cute, cute_here, start_cute
 
 from .conftest import Node

@@ -13,16 +13,16 @@ import msgpack
 import pytest
 
 from cute_logger.client import AsyncClient, Client, Gap, Record, SessionLost, TxAppend
-from cute_logger.client.calls.backups import BackupCalls
-from cute_logger.node.cli.copies import taking
-from cute_logger.node.cli.copies.location import Folder
-from cute_logger.node.cli.copies.point_in_time import RestorePoint
+from cute_logger.client.api.backups import BackupCalls
+from cute_logger.node.cli.backup import taking
+from cute_logger.node.cli.backup.location import Folder
+from cute_logger.node.cli.backup.point_in_time import RestorePoint
 from cute_logger.node.requests.reads import log_pages
-from cute_logger.replication.compaction.schedule import pass_over
 from cute_logger.replication.errors import NotReady
-from cute_logger.replication.order import merge
-from cute_logger.replication.patterns import patterns_of
-from cute_logger.replication.state.order import removals
+from cute_logger.replication.model.patterns import patterns_of
+from cute_logger.replication.state.global_order import removals
+from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.global_order import merge
 from support.replicas import kafka_append_of
 
 from .test_backups import BAR, restored

@@ -11,8 +11,8 @@ import pytest
 
 from cute_logger.client import Gap, Record, TxAppend
 from cute_logger.replication.errors import NoLeader
-from cute_logger.replication.order import order
-from cute_logger.replication.patterns import Patterns
+from cute_logger.replication.model.patterns import Patterns
+from cute_logger.replication.streams.global_order import order
 
 from .test_one_order import COMPACTED, compact, log, node, page, values  # noqa: F401
 from .test_one_order_open import follow_log

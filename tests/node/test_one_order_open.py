@@ -20,9 +20,9 @@ from cute_logger.client import (
     TxAppend,
     TxCommit,
 )
-from cute_logger.client.order import consumer
+from cute_logger.client.global_order import consumer
 from cute_logger.node.http.handlers import events as stream_events
-from cute_logger.node.http.handlers.order import events as log_events
+from cute_logger.node.http.handlers.global_order import events as log_events
 
 from .test_http_events import LINES, SSE, Event, Events, follow, idle
 from .test_one_order import log, node, values  # noqa: F401

@@ -38,7 +38,7 @@ async def test_whatever_the_page_names_is_served(node) -> None:
 
 async def test_runbooks_open_and_lead_nowhere_else(node) -> None:
     """Under the paths that `cute doctor`, alerts, logs and the page name."""
-    verdict = (files("cute_logger.node") / "page/verdict.js").read_text()
+    verdict = (files("cute_logger.node") / "ui/verdict.js").read_text()
     named = re.findall('"([a-z-]+)"', "".join(re.findall("runbook: .*", verdict)))
     assert {"peer-down", "no-leader", "upgrade"} <= {*named}
     wanted, seen = {f"/docs/runbooks/{name}.md" for name in named}, set[str]()

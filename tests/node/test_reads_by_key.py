@@ -18,7 +18,7 @@ from cute_logger.client import (
 )
 from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.runtime import mapped
-from cute_logger.replication.search import scan
+from cute_logger.replication.streams.search import scan
 
 COUNT = 1_200
 MINE = list(range(7, COUNT, 100))

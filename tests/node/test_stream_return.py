@@ -11,8 +11,8 @@ from unittest import mock
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.node.cli.copies import stream_return
-from cute_logger.node.cli.copies.stream_return import BATCH_BYTES, batches
+from cute_logger.node.cli.backup import stream_return
+from cute_logger.node.cli.backup.stream_return import BATCH_BYTES, batches
 from cute_logger.storage.batches.record import StoredRecord
 from support.command import cute, cute_here
 

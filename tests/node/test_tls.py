@@ -15,13 +15,13 @@ from typing import Any
 import pytest
 
 from cute_logger.client import AsyncClient, ClusterUnreachable, InvalidRequest
+from cute_logger.common.tls import certificates as certificates_module
+from cute_logger.common.tls import handshakes
+from cute_logger.common.tls.certificates import BadCertificate, Certificates
 from cute_logger.node import node as node_module
 from cute_logger.node.cli.certs import authority
 from cute_logger.node.config import ConfigError
 from cute_logger.node.service_manager import ServiceManager
-from cute_logger.replication.tls import certificates as certificates_module
-from cute_logger.replication.tls import handshakes
-from cute_logger.replication.tls.certificates import BadCertificate, Certificates
 from support.certificates import HOST, certified, files_of, settings_of
 from support.command import cute_here
 from support.replicas import until

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 import pytest
 
 from cute_logger.client import AsyncClient, Record
-from cute_logger.client.calls import read_options
+from cute_logger.client.api import read_options
 
 from .conftest import Node
 

@@ -55,7 +55,7 @@ async def test_a_named_limit_may_be_larger_than_a_page(log: AsyncClient) -> None
 async def test_what_a_read_leaves_is_said_once(
     log: AsyncClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cute_logger.client.calls.reads._told", set())
+    monkeypatch.setattr("cute_logger.client.api.reads._told", set())
     await log.produce("orders", [b""] * 501)
     with caplog.at_level(logging.WARNING, "cute_logger"):
         await log.read("orders", limit=500)
@@ -72,7 +72,7 @@ async def test_a_read_without_a_limit_has_64_mib_at_most(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Who takes the first record of it pays for the others, too."""
-    monkeypatch.setattr("cute_logger.client.calls.gathered.BYTES_MAX", 2_000_000)
+    monkeypatch.setattr("cute_logger.client.api.gathered.BYTES_MAX", 2_000_000)
     for _ in range(5):
         await log.produce("orders", LARGE)
     assert len(await log.read("orders")) == 3
@@ -136,6 +136,6 @@ async def test_too_little_time_is_said(log: AsyncClient, monkeypatch: pytest.Mon
     for _ in range(2):
         await log.produce("orders", LARGE)
     clock = iter(range(0, 1000, 20))
-    monkeypatch.setattr("cute_logger.client.calls.reads.monotonic", lambda: next(clock))
+    monkeypatch.setattr("cute_logger.client.api.reads.monotonic", lambda: next(clock))
     with pytest.raises(Unavailable, match="1 records were found up to offset 1 when 30 s"):
         await log.read("orders")

@@ -64,7 +64,7 @@ async def test_workers_share_a_stream(log: AsyncClient) -> None:
 async def test_all_that_is_open_is_listed(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cute_logger.client.calls.jobs.PAGE_JOBS", 2)
+    monkeypatch.setattr("cute_logger.client.api.jobs.PAGE_JOBS", 2)
     await log.produce("jobs", ["a"] * 5)
     await log.work("jobs", group="g")._exchange.say([], take=5)
     for options, count in (({}, 5), ({"limit": 3}, 3), ({"offset": 1}, 4)):

@@ -19,7 +19,7 @@ from cute_logger.node.http.handlers import records
 from cute_logger.node.kafka.handlers import produce
 from cute_logger.node.requests.writes import appends, contents, header_limits
 from cute_logger.node.requests.writes.header_limits import APPEND_HEADERS_MAX, RECORD_HEADERS_MAX
-from cute_logger.replication.calls import sizes
+from cute_logger.replication.api import sizes
 from cute_logger.replication.state.settings import APPEND_BYTES
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.batch import BODY_BYTES_MAX

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.calls.alarms import PATIENCE_S, REMIND_S, Alarms
-from cute_logger.replication.cluster_status import ClusterStatus, NodeStatus
-from cute_logger.replication.limits import LimitUse
+from cute_logger.replication.api.alarms import PATIENCE_S, REMIND_S, Alarms
+from cute_logger.replication.model.cluster_status import ClusterStatus, NodeStatus
+from cute_logger.replication.model.limits import LimitUse
 from cute_logger.replication.runtime import clock
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from cute_logger.replication.errors import MembershipConflict, UnknownMember
-from cute_logger.replication.inspection.survey import survey
+from cute_logger.replication.streams.inspection.survey import survey
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster, until
 

@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.compaction.merging import Outcome, RunWork
 from cute_logger.replication.config import Limits
-from cute_logger.replication.disk import checkpoints
-from cute_logger.replication.snapshots import catchup
 from cute_logger.replication.state.kafka import held
+from cute_logger.replication.streams.compaction.merging import Outcome, RunWork
+from cute_logger.replication.streams.disk import checkpoints
+from cute_logger.replication.streams.snapshots import catchup
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until
 
 SHORT_LOG = Limits(
@@ -29,7 +29,7 @@ VALUE_BYTES = 2_000
 
 @pytest.fixture(autouse=True)
 def said(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, logger="cute_logger.replication.snapshots.catchup")
+    caplog.set_level(logging.INFO, logger="cute_logger.replication.streams.snapshots.catchup")
 
 
 def fetched_bytes(caplog: pytest.LogCaptureFixture) -> list[int]:

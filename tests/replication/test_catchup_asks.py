@@ -8,8 +8,6 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.disk.stream_files import StreamFiles
-from cute_logger.replication.peers.fetcher import ANSWER_S, PIECE_BYTES
 from cute_logger.replication.raft.messages import (
     Message,
     SnapshotData,
@@ -18,9 +16,11 @@ from cute_logger.replication.raft.messages import (
 )
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
-from cute_logger.replication.snapshots import catchup
-from cute_logger.replication.snapshots.catchup import PIECES_UNDER_WAY, Catchup
-from cute_logger.replication.snapshots.staging import Staging
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
+from cute_logger.replication.streams.snapshots import catchup
+from cute_logger.replication.streams.snapshots.catchup import PIECES_UNDER_WAY, Catchup
+from cute_logger.replication.streams.snapshots.staging import Staging
+from cute_logger.replication.transport.fetcher import ANSWER_S, PIECE_BYTES
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import DataFolder
 from support.in_turn import Ringing

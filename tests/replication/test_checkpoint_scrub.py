@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.measures import Measures
-from cute_logger.replication.repair.scrub import CheckpointScrub
+from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.streams.repair.scrub import CheckpointScrub
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder import checkpoint
 from support.replicas import MakeCluster, until

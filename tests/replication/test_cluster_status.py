@@ -6,7 +6,7 @@ from dataclasses import fields
 
 import msgspec
 
-from cute_logger.replication.cluster_status import Health, NodeStatus
+from cute_logger.replication.model.cluster_status import Health, NodeStatus
 
 HEALTH = Health(
     uptime_ms=1,

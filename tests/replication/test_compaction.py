@@ -9,11 +9,9 @@ from typing import Any
 import pytest
 from msgspec import structs
 
-from cute_logger.replication.compaction import compactor
-from cute_logger.replication.compaction.merging import RunWork
-from cute_logger.replication.compaction.schedule import pass_over
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import InvalidRequest, StreamImmutable
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import (
@@ -29,7 +27,9 @@ from cute_logger.replication.state.recent import Recent
 from cute_logger.replication.state.retention import kept_from
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.types import Append
+from cute_logger.replication.streams.compaction import compactor
+from cute_logger.replication.streams.compaction.merging import RunWork
+from cute_logger.replication.streams.compaction.schedule import pass_over
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.compaction.bitmap import pack_bitmap

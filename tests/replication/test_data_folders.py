@@ -11,8 +11,8 @@ import pytest
 from data_folders.make import append, read_all, record, start
 
 from cute_logger.replication.errors import OutOfOrderSequence, ProducerFenced, UnknownStream
+from cute_logger.replication.model.types import ProducerStamp
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.types import ProducerStamp
 from support.data_folders import COMMITTED, copied, facts_of
 
 FOLDERS = sorted(path.stem for path in COMMITTED.glob("v*.json"))

@@ -6,11 +6,11 @@ from collections.abc import Callable, Iterable
 
 import pytest
 
-from cute_logger.replication.disk.forecast import HOUR_S, Forecast
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.state.retention import growth_ends
 from cute_logger.replication.state.segment_table import SegmentRow, Segments
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.disk.forecast import HOUR_S, Forecast
 
 GB = 10**9
 HOUR_MS = 3_600_000

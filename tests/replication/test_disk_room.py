@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 
 from cute_logger.replication import replica
-from cute_logger.replication.calls import alarms
+from cute_logger.replication.api import alarms
 from cute_logger.replication.config import Limits
-from cute_logger.replication.disk import capacity
-from cute_logger.replication.disk import checkpoints as persistence
 from cute_logger.replication.errors import DiskFull
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.state import disk_backlog
 from cute_logger.replication.state.kafka import held
-from cute_logger.replication.types import Append
+from cute_logger.replication.streams.disk import capacity
+from cute_logger.replication.streams.disk import checkpoints as persistence
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES, FileSystem
 from cute_logger.storage.folder import checkpoint

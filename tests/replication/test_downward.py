@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.search.downward import Descent
+from cute_logger.replication.streams.search.downward import Descent
 from cute_logger.storage import Batch, Record, build_batch, encode_records
 
 

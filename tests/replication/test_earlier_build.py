@@ -15,6 +15,7 @@ import msgpack
 import pytest
 
 from cute_logger.replication.levels import FIRST_LEVEL
+from cute_logger.replication.model.types import LeasedJobs, ReturnedJobs
 from cute_logger.replication.state.commands import (
     AcquireLease,
     AlterStream,
@@ -42,7 +43,6 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.sections import Snapshot
 from cute_logger.replication.state.tokens import Token
-from cute_logger.replication.types import LeasedJobs, ReturnedJobs
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of

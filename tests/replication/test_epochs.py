@@ -6,8 +6,14 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.epochs import AHEAD_MAX, EPOCH_MAX, TERMS_KEPT, UNSET, FirstEpochs
 from cute_logger.replication.errors import StreamReplaced
+from cute_logger.replication.model.epochs import (
+    AHEAD_MAX,
+    EPOCH_MAX,
+    TERMS_KEPT,
+    UNSET,
+    FirstEpochs,
+)
 from cute_logger.replication.state.commands import (
     AddPartitions,
     CommitOffset,

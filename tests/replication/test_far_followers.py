@@ -11,7 +11,12 @@ from cute_logger.replication.raft import leading
 from cute_logger.replication.raft.messages import Reach
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.snapshots.neighbours import PATIENCE_S, SHUN_S, Distant, Neighbours
+from cute_logger.replication.streams.snapshots.neighbours import (
+    PATIENCE_S,
+    SHUN_S,
+    Distant,
+    Neighbours,
+)
 from support.replicas import Cluster, MakeCluster, append_of, until
 
 MIB = 1 << 20

@@ -20,12 +20,12 @@ from cute_logger.replication.engine.forced_recovery import NotConfirmed, bootstr
 from cute_logger.replication.engine.recovery import open_folder
 from cute_logger.replication.errors import MembershipConflict
 from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.peers.admission import why_refused
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.raft.fence import heed
 from cute_logger.replication.raft.members import Config, Member, Members, succeeding
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, Refusal, encode_frame
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.types import Append
+from cute_logger.replication.transport.admission import why_refused
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.node_mark import Succession

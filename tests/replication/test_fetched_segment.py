@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cute_logger.replication.compaction.fetched_segment import FetchedSegment
-from cute_logger.replication.compaction.merging import Outcome
-from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.state.segment_table import SegmentRow
+from cute_logger.replication.streams.compaction.fetched_segment import FetchedSegment
+from cute_logger.replication.streams.compaction.merging import Outcome
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage import Log, Record, compact
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.folder.data_folder import DataFolder

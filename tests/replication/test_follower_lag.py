@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.cluster_status import NodeStatus
 from cute_logger.replication.config import Limits
 from cute_logger.replication.engine.follower_lag import MARKS_MAX, PRECISION, FollowerLag
+from cute_logger.replication.model.cluster_status import NodeStatus
 from cute_logger.replication.replica import Replica
 from cute_logger.replication.runtime import clock
 from support.replicas import Cluster, MakeCluster, until

@@ -11,9 +11,9 @@ import pytest
 from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.forced_recovery import EVENTS, NotConfirmed, Recovery, force
 from cute_logger.replication.engine.recovery import open_folder
-from cute_logger.replication.inspection.survey import Survey, survey
+from cute_logger.replication.model.rosters import MemberRow, Roster
 from cute_logger.replication.raft.members import Config, Member, bootstrapped_anew
-from cute_logger.replication.rosters import MemberRow, Roster
+from cute_logger.replication.streams.inspection.survey import Survey, survey
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 from support.replicas import FAST, Cluster, MakeCluster, kafka_append_of, until

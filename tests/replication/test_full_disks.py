@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.compaction import compactor
 from cute_logger.replication.config import Limits
-from cute_logger.replication.disk import capacity
 from cute_logger.replication.errors import DiskFull
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.runtime import clock, descriptors
-from cute_logger.replication.types import Append
+from cute_logger.replication.streams.compaction import compactor
+from cute_logger.replication.streams.disk import capacity
 from cute_logger.storage.batches.record import Record, encode_records
 from support.replicas import PATIENT, Cluster, append_of, until
 

@@ -16,7 +16,6 @@ from cute_logger.replication.engine.batcher import Batcher, Entry, Pending
 from cute_logger.replication.engine.guards import Guard, UnlessRepeat, Verdict
 from cute_logger.replication.engine.matching import BUDGET, Excluded, Matcher, Table
 from cute_logger.replication.errors import ConditionFailed, DiskFull
-from cute_logger.replication.search.query import Query, Term
 from cute_logger.replication.state.commands import (
     AddPartitions,
     AppendBatch,
@@ -29,6 +28,7 @@ from cute_logger.replication.state.commands import (
     RegisterProducer,
     Transact,
 )
+from cute_logger.replication.streams.search.query import Query, Term
 from cute_logger.storage.batches.codec import CODECS, pack
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes.values import Source, source_of, text

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.limits import uses
+from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import (
     LimitReached,
     OutOfOrderSequence,
@@ -16,7 +16,7 @@ from cute_logger.replication.errors import (
     Throttled,
     TransactionEnded,
 )
-from cute_logger.replication.rosters import Committer, MemberRow, Roster
+from cute_logger.replication.model.rosters import Committer, MemberRow, Roster
 from cute_logger.replication.state.commands import (
     CommitOffset,
     CreateStream,

@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from cute_logger.replication.peers.peers import Peers
+from cute_logger.common.tls.certificates import Certificates, TlsFiles
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello, encode_frame
-from cute_logger.replication.tls.certificates import Certificates, TlsFiles
+from cute_logger.replication.transport.peers import Peers
 from support.certificates import HOST, certified, files_of, sign
 from support.ports import free_ports
 from support.replicas import until

@@ -14,7 +14,6 @@ from cute_logger.replication.errors import (
     UnknownIndex,
     UnknownStream,
 )
-from cute_logger.replication.search.cursors import pack_cursor, unpack_cursor
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import (
     CreateIndex,
@@ -23,6 +22,7 @@ from cute_logger.replication.state.commands import (
     DropIndex,
 )
 from cute_logger.replication.state.index_definitions import INDEXES_MAX, IndexDefinition
+from cute_logger.replication.streams.search.cursors import pack_cursor, unpack_cursor
 from cute_logger.storage.indexes.tree_entries import Hit
 from cute_logger.storage.log.log import LogState
 from support.applied import Applied

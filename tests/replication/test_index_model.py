@@ -13,9 +13,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from cute_logger.replication.errors import UnknownKey
-from cute_logger.replication.indexes import rebuild, steps
-from cute_logger.replication.indexes import tree_content as index_contents
-from cute_logger.replication.search.terms import Asked, Terms
+from cute_logger.replication.streams.indexes import rebuild, steps
+from cute_logger.replication.streams.indexes import tree_content as index_contents
+from cute_logger.replication.streams.search.terms import Asked, Terms
 from cute_logger.storage.batches.record import Record, StoredRecord
 from cute_logger.storage.indexes.values import encode, source_of
 from support.indexed import Indexed

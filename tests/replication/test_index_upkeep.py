@@ -13,12 +13,12 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.errors import Unreadable
-from cute_logger.replication.indexes import indexer
-from cute_logger.replication.indexes.filter_content import FilterContent
-from cute_logger.replication.indexes.tree_content import TreeContent, find_source
-from cute_logger.replication.search.terms import Asked
+from cute_logger.replication.model.types import AskedTerm
 from cute_logger.replication.state.commands import DeleteStream
-from cute_logger.replication.types import AskedTerm
+from cute_logger.replication.streams.indexes import indexer
+from cute_logger.replication.streams.indexes.filter_content import FilterContent
+from cute_logger.replication.streams.indexes.tree_content import TreeContent, find_source
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches import codec
 from cute_logger.storage.batches.codec import CODEC_ZSTD
 from cute_logger.storage.batches.record import Record, StoredRecord
@@ -444,7 +444,7 @@ def test_entries_from_a_search_survive_an_error_of_the_indexer(node: Indexed) ->
 
 RELEASED_INDEXER = """
 import sys
-from cute_logger.replication.indexes.files import IndexFiles
+from cute_logger.replication.streams.indexes.files import IndexFiles
 from cute_logger.storage.indexes.segment_filter import SegmentFilter
 
 files, ref, kind, end = IndexFiles(sys.argv[1], "disk_id"), (1, 1), sys.argv[2], int(sys.argv[3])

@@ -9,15 +9,15 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.indexes.files import KEY
-from cute_logger.replication.indexes.tree_content import (
+from cute_logger.replication.state.commands import CreateStream, DeleteStream
+from cute_logger.replication.streams.indexes.files import KEY
+from cute_logger.replication.streams.indexes.tree_content import (
     CHECK_PAUSE_S,
     PART_ENTRIES,
     TreeContent,
     in_parts,
 )
-from cute_logger.replication.search.terms import Asked
-from cute_logger.replication.state.commands import CreateStream, DeleteStream
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes.tree_entries import entry
 from cute_logger.storage.indexes.value_tree import NoRoom, ValueIndex
@@ -57,7 +57,7 @@ def entries(node: Indexed) -> int:
 
 @pytest.mark.parametrize("count", [0, 1, 7, 8, 100, 1000])
 def test_runs_are_merged_in_parts(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("cute_logger.replication.indexes.tree_content.PART_ENTRIES", 50)
+    monkeypatch.setattr("cute_logger.replication.streams.indexes.tree_content.PART_ENTRIES", 50)
     entries = [b"%04d" % (number * 7919 % 1009) for number in range(count)]
     runs = [sorted(entries[start : start + 30]) for start in range(0, count, 30)]
     parts = list(in_parts(runs))
@@ -201,7 +201,7 @@ def test_files_of_what_is_gone_are_removed(node: Indexed, tmp_path: Path) -> Non
 def test_a_tree_that_lost_an_entry_is_built_again(
     node: Indexed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cute_logger.replication.indexes.tree_content.CHECK_VISITS", 10)
+    monkeypatch.setattr("cute_logger.replication.streams.indexes.tree_content.CHECK_VISITS", 10)
     fill(node, 60)
     node.define("i", "btree", "key")
     node.settle()

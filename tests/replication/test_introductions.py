@@ -5,9 +5,9 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cute_logger.replication.peers.admission import why_refused
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import PROTOCOL, Hello
+from cute_logger.replication.transport.admission import why_refused
 
 ALL = Config.of(Member(name, name, 0, disk_id="") for name in ("n0", "n1", "n2"))
 

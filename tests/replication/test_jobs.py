@@ -11,6 +11,14 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.errors import LeaseLost, LimitReached, StreamReplaced, UnknownStream
+from cute_logger.replication.model.types import (
+    DoneJobs,
+    JobCounts,
+    LeasedJobs,
+    ReturnedJobs,
+    TakenJobs,
+    TransactionReceipt,
+)
 from cute_logger.replication.state import jobs
 from cute_logger.replication.state.commands import (
     CommitOffset,
@@ -23,14 +31,6 @@ from cute_logger.replication.state.commands import (
 )
 from cute_logger.replication.state.groups import describe
 from cute_logger.replication.state.jobs import queue as job_queue
-from cute_logger.replication.types import (
-    DoneJobs,
-    JobCounts,
-    LeasedJobs,
-    ReturnedJobs,
-    TakenJobs,
-    TransactionReceipt,
-)
 from support.applied import lower
 from support.extent import extent
 from support.group_feed import GroupFeed, saved

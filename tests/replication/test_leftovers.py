@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cute_logger.client.answers.cluster import cluster_from
+from cute_logger.client.models.cluster import cluster_from
 from cute_logger.node.cli.health.findings import Survey, diagnose
 from cute_logger.replication.engine import leftovers
 from cute_logger.replication.engine.forced_recovery import force

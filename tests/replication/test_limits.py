@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cute_logger.replication.calls.limits import uses
+from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import LimitReached, ProducerExpired
 from cute_logger.replication.state import groups
 from cute_logger.replication.state.commands import RaiseLevel

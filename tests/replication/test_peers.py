@@ -8,10 +8,10 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.peers import peers as peers_module
-from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import Hello, Message
+from cute_logger.replication.transport import peers as peers_module
+from cute_logger.replication.transport.peers import Peers
 from support.ports import free_ports
 from support.replicas import until
 

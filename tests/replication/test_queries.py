@@ -14,13 +14,13 @@ from random import Random
 import pytest
 
 from cute_logger.replication.errors import OffsetTrimmed
-from cute_logger.replication.indexes import indexer, newest, tree_content
+from cute_logger.replication.model.types import AskedTerm
 from cute_logger.replication.runtime import clock, mapped
-from cute_logger.replication.search import scan, search
-from cute_logger.replication.search.query_pages import AskedQuery
-from cute_logger.replication.search.terms import Asked
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.types import AskedTerm
+from cute_logger.replication.streams.indexes import indexer, newest, tree_content
+from cute_logger.replication.streams.search import scan, search
+from cute_logger.replication.streams.search.query_pages import AskedQuery
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record
 from cute_logger.storage.indexes import leapfrog

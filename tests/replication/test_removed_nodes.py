@@ -10,7 +10,6 @@ import pytest
 
 from cute_logger.replication.config import Limits
 from cute_logger.replication.engine import reports
-from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     AppendEntries,
@@ -26,6 +25,7 @@ from cute_logger.replication.raft.messages import (
     TimeoutNow,
     VoteRequest,
 )
+from cute_logger.replication.transport.peers import Peers
 from support.certificates import certified
 from support.replicas import FAST, Cluster, MakeCluster, until
 

@@ -12,10 +12,10 @@ import pytest
 
 from cute_logger.replication.config import Limits
 from cute_logger.replication.errors import Unreadable
-from cute_logger.replication.peers.fetcher import ANSWER_S
-from cute_logger.replication.repair import repairs as repair
-from cute_logger.replication.repair import scrub
 from cute_logger.replication.replica import Replica
+from cute_logger.replication.streams.repair import repairs as repair
+from cute_logger.replication.streams.repair import scrub
+from cute_logger.replication.transport.fetcher import ANSWER_S
 from cute_logger.storage.batches.batch import parse_batch
 from support.replicas import Cluster, MakeCluster, append_of, kafka_append_of, until
 

@@ -9,7 +9,6 @@ import pysyncobj.syncobj
 import pytest
 
 from cute_logger.replication.config import Limits
-from cute_logger.replication.disk import checkpoints
 from cute_logger.replication.errors import (
     BatchTooLarge,
     BeyondHighWatermark,
@@ -23,13 +22,14 @@ from cute_logger.replication.errors import (
     UnknownStream,
 )
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.model.types import OffsetCommit, ProducerStamp, Transaction
 from cute_logger.replication.raft.messages import (
     PROTOCOL,
     AppendEntries,
     Hello,
     encode_frame,
 )
-from cute_logger.replication.types import OffsetCommit, ProducerStamp, Transaction
+from cute_logger.replication.streams.disk import checkpoints
 from support.replicas import FAST, Cluster, MakeCluster, append_of, until
 
 SMALL = Limits(

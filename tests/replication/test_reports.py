@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.engine.reports import LEADERLESS_S, SILENT_S, TELL_S, Reports
-from cute_logger.replication.measures import Measures
+from cute_logger.replication.model.measures import Measures
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import Report
 from cute_logger.replication.runtime import clock

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.limits import uses
+from cute_logger.replication.api.limits import uses
 from cute_logger.replication.errors import LeaseLost, LimitReached, StaleMember, UnknownGroup
-from cute_logger.replication.rosters import MEMBER_BYTES, Committer, MemberRow, Roster
+from cute_logger.replication.model.rosters import MEMBER_BYTES, Committer, MemberRow, Roster
 from cute_logger.replication.state.commands import CommitOffset, CreateStream, DeleteGroup, PutGroup
 from cute_logger.replication.state.sections import Snapshot, restore
 from cute_logger.storage.log.state import LogState

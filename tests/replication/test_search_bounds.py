@@ -13,10 +13,10 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from cute_logger.replication.indexes.tree_content import find_source
-from cute_logger.replication.search.query_pages import AskedQuery
-from cute_logger.replication.search.terms import Asked
-from cute_logger.replication.types import AskedTerm
+from cute_logger.replication.model.types import AskedTerm
+from cute_logger.replication.streams.indexes.tree_content import find_source
+from cute_logger.replication.streams.search.query_pages import AskedQuery
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches import codec, kafka
 from cute_logger.storage.batches.codec import CODEC_ZSTD
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE
@@ -124,7 +124,7 @@ def test_large_arrays_are_parsed_off_the_loop_in_bounded_jobs(
     node: Metered, asked: Asked, is_indexed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("parts", "scan"):
-        monkeypatch.setattr(f"cute_logger.replication.search.{module}.JOB_COST", 200_000)
+        monkeypatch.setattr(f"cute_logger.replication.streams.search.{module}.JOB_COST", 200_000)
     node.append(*[array([7] * 5_000)] * 20)
     node.define("i", "btree", "value:/ids/*")
     if is_indexed:

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.indexes import newest
-from cute_logger.replication.search.query_pages import AskedQuery
-from cute_logger.replication.search.terms import Asked
-from cute_logger.replication.types import AskedTerm
+from cute_logger.replication.model.types import AskedTerm
+from cute_logger.replication.streams.indexes import newest
+from cute_logger.replication.streams.search.query_pages import AskedQuery
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches import kafka
 from cute_logger.storage.batches.kafka import KAFKA_HEADER_SIZE, UNREADABLE
 from cute_logger.storage.batches.record import Record

@@ -7,11 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.search import fetched as fetching
-from cute_logger.replication.search.fetched import Fetched, RecordCache
-from cute_logger.replication.search.parts import MATCH_BYTES
-from cute_logger.replication.search.query import Term
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.search import fetched as fetching
+from cute_logger.replication.streams.search.fetched import Fetched, RecordCache
+from cute_logger.replication.streams.search.parts import MATCH_BYTES
+from cute_logger.replication.streams.search.query import Term
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes.values import source_of, text

@@ -7,9 +7,7 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.held import HeldTransactions
-from cute_logger.replication.compaction.schedule import pass_over
-from cute_logger.replication.compaction.settling import run_for
+from cute_logger.replication.api.held import HeldTransactions
 from cute_logger.replication.engine.guards import Guard, Verdict
 from cute_logger.replication.engine.matching import Matcher
 from cute_logger.replication.errors import (
@@ -31,6 +29,8 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.kafka import held
+from cute_logger.replication.streams.compaction.schedule import pass_over
+from cute_logger.replication.streams.compaction.settling import run_for
 from cute_logger.storage.compaction.merge import Made
 from support.applied import lower
 from support.group_feed import GroupFeed, saved

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.raft.messages import SnapshotRead
 from cute_logger.replication.runtime.runtime import Jobs
-from cute_logger.replication.snapshots.source import Pinned, SegmentSource, SnapshotSource
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
+from cute_logger.replication.streams.snapshots.source import Pinned, SegmentSource, SnapshotSource
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.record import Record, encode_records
 from cute_logger.storage.filesystem import OS_FILES

@@ -7,8 +7,6 @@ import struct
 
 import pytest
 
-from cute_logger.replication.peers.links import BUFFER_BYTES_MIN, Inbound
-from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     PROTOCOL,
@@ -18,6 +16,8 @@ from cute_logger.replication.raft.messages import (
     encode_frame,
 )
 from cute_logger.replication.runtime.descriptors import descriptor_shares
+from cute_logger.replication.transport.links import BUFFER_BYTES_MIN, Inbound
+from cute_logger.replication.transport.peers import Peers
 from support.received import receive
 from support.replicas import free_ports, until
 

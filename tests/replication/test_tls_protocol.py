@@ -10,8 +10,8 @@ from typing import Any, TypeAlias
 
 import pytest
 
-from cute_logger.replication.tls import protocol
-from cute_logger.replication.tls.protocol import RECORD_BYTES, TlsProtocol, connect
+from cute_logger.common.tls import protocol
+from cute_logger.common.tls.protocol import RECORD_BYTES, TlsProtocol, connect
 from support.certificates import certified, files_of
 
 Contexts: TypeAlias = tuple[ssl.SSLContext, ssl.SSLContext]

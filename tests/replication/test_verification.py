@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger.replication.inspection.verification import Verification
-from cute_logger.replication.snapshots.catchup import UNSYNCED_BYTES_MAX
-from cute_logger.replication.snapshots.staging import Staging, plan
 from cute_logger.replication.state.sections import log_states
+from cute_logger.replication.streams.inspection.verification import Verification
+from cute_logger.replication.streams.snapshots.catchup import UNSYNCED_BYTES_MAX
+from cute_logger.replication.streams.snapshots.staging import Staging, plan
 from cute_logger.storage import DataFolder, Wal, WrongFormat
 from cute_logger.storage.filesystem import OS_FILES
 from cute_logger.storage.inspection.findings import Finding

@@ -14,10 +14,10 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.sim.cluster import Cluster
-from cute_logger.replication.sim.modes import Mode
-from cute_logger.replication.sim.patching import patched
-from cute_logger.replication.sim.world.process import Process
+from cute_logger.testing.sim.engine.cluster import Cluster
+from cute_logger.testing.sim.engine.modes import Mode
+from cute_logger.testing.sim.engine.patching import patched
+from cute_logger.testing.sim.engine.world.process import Process
 from support.replicas import append_of
 
 APPENDS = 100

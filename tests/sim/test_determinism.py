@@ -9,8 +9,8 @@ from dataclasses import replace
 
 import pytest
 
-from cute_logger.replication.sim.modes import MODES
-from cute_logger.replication.sim.runner import Result, simulate
+from cute_logger.testing.sim.engine.modes import MODES
+from cute_logger.testing.sim.engine.runner import Result, simulate
 from support.extent import beyond_sample, extent
 
 SHORT = replace(MODES["evil"], duration_s=4.0)
@@ -19,8 +19,8 @@ SEED = extent(6, 5)
 
 PROGRAM = f"""
 from dataclasses import replace
-from cute_logger.replication.sim.modes import MODES
-from cute_logger.replication.sim.runner import simulate
+from cute_logger.testing.sim.engine.modes import MODES
+from cute_logger.testing.sim.engine.runner import simulate
 print(simulate(replace(MODES["evil"], duration_s=4.0), {SEED}).trace_hash)
 """
 

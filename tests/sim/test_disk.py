@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.sim.world.disk import SimDisk, Stopped
 from cute_logger.storage import Log, Record
 from cute_logger.storage.errors import FolderLocked
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 
 
 @pytest.fixture

@@ -6,11 +6,11 @@ from contextlib import suppress
 
 import pytest
 
-from cute_logger.replication.disk.held import Held
 from cute_logger.replication.engine.recovery import recover
-from cute_logger.replication.sim.world.disk import Stopped
-from cute_logger.replication.snapshots.staging import BadSnapshot, Piece, plan
+from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, plan
 from cute_logger.storage.log.log import LogState
+from cute_logger.testing.sim.engine.world.disk import Stopped
 from support.installs import CONFIG, HERE, THERE, fetched, is_whole
 
 

@@ -10,9 +10,9 @@ from __future__ import annotations
 import pytest
 
 from cute_logger.replication.engine.engine import Engine
-from cute_logger.replication.sim.runner import simulate
 from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.runner import simulate
 from support.extent import sampled
 from support.mutations import every  # noqa: F401
 from support.mutations.registry import MUTATIONS, play

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.raft.journal import RaftJournal
-from cute_logger.replication.sim.faults.old_bytes import Memory, OldBytes
-from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.faults.old_bytes import Memory, OldBytes
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 
 def node_with(terms: list[int]) -> SimpleNamespace:

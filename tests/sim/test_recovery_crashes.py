@@ -8,9 +8,9 @@ import pytest
 
 from cute_logger.replication.engine.forced_recovery import EVENTS, Recovery, force
 from cute_logger.replication.engine.recovery import Recovered, open_folder
-from cute_logger.replication.inspection.survey import replay
 from cute_logger.replication.raft.upstream import COMMAND
-from cute_logger.replication.sim.world.disk import SimDisk, Stopped
+from cute_logger.replication.streams.inspection.survey import replay
+from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 from support.installs import CONFIG, HERE, THERE, grown, payload, read_all, values
 
 OLD = "0" * 32

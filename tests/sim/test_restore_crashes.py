@@ -9,18 +9,18 @@ from random import Random
 
 import pytest
 
-from cute_logger.node.cli.copies import catalog
-from cute_logger.node.cli.copies.catalog import Backup, Piece
-from cute_logger.node.cli.copies.location import BackupLocation, Folder
-from cute_logger.node.cli.copies.restoring import BUILDING, build
+from cute_logger.node.cli.backup import catalog
+from cute_logger.node.cli.backup.catalog import Backup, Piece
+from cute_logger.node.cli.backup.location import BackupLocation, Folder
+from cute_logger.node.cli.backup.restoring import BUILDING, build
 from cute_logger.node.cli.output import ByteBar
 from cute_logger.replication.engine.forced_recovery import EVENTS
 from cute_logger.replication.engine.recovery import open_folder
-from cute_logger.replication.sim.world.disk import SimDisk, Stopped
 from cute_logger.replication.state.sections import log_states
 from cute_logger.storage.errors import WrongFormat
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
+from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 from support.installs import CONFIG, THERE, grown, read_all, values
 
 CLUSTER = {name: (name, 1) for name in ("n1", "n2", "n3")}

@@ -14,7 +14,6 @@ import msgspec
 import pytest
 
 from cute_logger.replication.config import Timing
-from cute_logger.replication.peers.admission import why_refused
 from cute_logger.replication.raft import gate as gate_module
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
@@ -39,10 +38,11 @@ from cute_logger.replication.raft.messages import (
 from cute_logger.replication.raft.read_barrier import ASK_AGAIN_S, ReadBarrier
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS, NOOP
 from cute_logger.replication.runtime import clock
-from cute_logger.replication.sim.patching import patched
-from cute_logger.replication.sim.world.clock import NodeClock
-from cute_logger.replication.sim.world.disk import SimDisk
+from cute_logger.replication.transport.admission import why_refused
 from cute_logger.storage.wal.wal import Entry, Wal
+from cute_logger.testing.sim.engine.patching import patched
+from cute_logger.testing.sim.engine.world.clock import NodeClock
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.mutations.log import all_is_durable
 from support.mutations.members import a_majority_founds
 

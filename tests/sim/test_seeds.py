@@ -8,8 +8,8 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.sim.modes import MODES
-from cute_logger.replication.sim.runner import simulate
+from cute_logger.testing.sim.engine.modes import MODES
+from cute_logger.testing.sim.engine.runner import simulate
 from support.extent import extent
 
 SEEDS = extent(

@@ -14,24 +14,24 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.config import Limits, Timing
-from cute_logger.replication.disk.checkpoints import Persistence
-from cute_logger.replication.disk.held import Held
-from cute_logger.replication.disk.work_context import WorkContext
 from cute_logger.replication.engine.recovery import Recovered, recover
-from cute_logger.replication.measures import Measures
-from cute_logger.replication.peers.fetcher import Fetcher, Steps
+from cute_logger.replication.model.measures import Measures
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.gate import Gate
 from cute_logger.replication.raft.journal import RaftJournal
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
 from cute_logger.replication.runtime.runtime import Jobs
-from cute_logger.replication.sim.world.disk import SimDisk, Stopped
-from cute_logger.replication.snapshots import staging as install
-from cute_logger.replication.snapshots.staging import BadSnapshot, Piece, Staging
 from cute_logger.replication.state.commands import DeleteStream, TrimStream, encode_commands
+from cute_logger.replication.streams.disk.checkpoints import Persistence
+from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.disk.work_context import WorkContext
+from cute_logger.replication.streams.snapshots import staging as install
+from cute_logger.replication.streams.snapshots.staging import BadSnapshot, Piece, Staging
+from cute_logger.replication.transport.fetcher import Fetcher, Steps
 from cute_logger.storage.errors import StorageError
 from cute_logger.storage.wal import recovery as wal_recovery
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.world.disk import SimDisk, Stopped
 from support.in_turn import AtOnce, InTurn
 from support.installs import (
     CONFIG,

@@ -6,12 +6,12 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.disk.stream_files import StreamFiles
-from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.replication.state.disk_backlog import Unwritten
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.log.state import LogState
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 BATCH = build_batch(b"", count=1, base_offset=0, timestamp=0, max_timestamp=0)
 

@@ -14,7 +14,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from cute_logger.common.headers import HEADER_LIST, mapping_of, to_stored
-from cute_logger.replication.search.query import Term
+from cute_logger.replication.streams.search.query import Term
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.indexes import documents
 from cute_logger.storage.indexes import values as values_module

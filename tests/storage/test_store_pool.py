@@ -8,10 +8,10 @@ from random import Random
 
 import pytest
 
-from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.storage.filesystem import Buffer, File, FileSystemWrapper
 from cute_logger.storage.segments import store_pool
 from cute_logger.storage.segments.store_pool import StorePool
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 
 class Watched(FileSystemWrapper):

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from cute_logger.replication.levels import NEWEST_LEVEL
-from cute_logger.replication.limits import LIMITS
+from cute_logger.replication.model.limits import LIMITS
 from cute_logger.replication.state.commands import AppendBatch, Command, Tick, encode_commands
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.recent import Recent

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
+from cute_logger.common.tls.certificates import TlsFiles
 from cute_logger.node.cli.certs.authority import Authority, opened, write
-from cute_logger.replication.tls.certificates import TlsFiles
 
 HOST = "127.0.0.1"
 

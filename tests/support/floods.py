@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.node.frames.codec import APPEND, FRAME, PREAMBLE
-from cute_logger.replication.peers.links import HELLO_BYTES_MAX
 from cute_logger.replication.raft.messages import (
     FRAME_BYTES_MAX,
     FRAME_HEAD,
@@ -27,6 +26,7 @@ from cute_logger.replication.raft.messages import (
     Hello,
     encode_frame,
 )
+from cute_logger.replication.transport.links import HELLO_BYTES_MAX
 from cute_logger.storage.batches.batch import build_batch
 from cute_logger.storage.batches.codec import CODEC_ZSTD, pack
 

@@ -9,8 +9,8 @@ from typing import Any
 from cute_logger.replication.engine.guards import Watch
 from cute_logger.replication.engine.matching import Excluded
 from cute_logger.replication.runtime.runtime import Done
-from cute_logger.replication.search.query import Query, Term
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.search.query import Query, Term
 from cute_logger.storage.indexes.values import Source, source_of, text
 
 KEYS = source_of("key")

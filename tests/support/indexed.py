@@ -8,20 +8,11 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from cute_logger.replication.compaction.merging import Outcome, PassWork, RunWork
-from cute_logger.replication.compaction.schedule import Pass
-from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.errors import OffsetTrimmed, UnknownKey
-from cute_logger.replication.indexes.files import IndexFiles
-from cute_logger.replication.indexes.indexer import Indexer
-from cute_logger.replication.measures import Measures
+from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.model.types import AskedItems
 from cute_logger.replication.runtime import clock
 from cute_logger.replication.runtime.runtime import Jobs
-from cute_logger.replication.search.parts import Page
-from cute_logger.replication.search.query_pages import AskedQuery, query_page
-from cute_logger.replication.search.searches import Searches
-from cute_logger.replication.search.terms import Asked
-from cute_logger.replication.sim.world.disk import SimDisk
 from cute_logger.replication.state.commands import (
     CompactStream,
     CreateIndex,
@@ -31,13 +22,22 @@ from cute_logger.replication.state.commands import (
     TrimStream,
 )
 from cute_logger.replication.state.stream import Stream
-from cute_logger.replication.types import AskedItems
+from cute_logger.replication.streams.compaction.merging import Outcome, PassWork, RunWork
+from cute_logger.replication.streams.compaction.schedule import Pass
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
+from cute_logger.replication.streams.indexes.files import IndexFiles
+from cute_logger.replication.streams.indexes.indexer import Indexer
+from cute_logger.replication.streams.search.parts import Page
+from cute_logger.replication.streams.search.query_pages import AskedQuery, query_page
+from cute_logger.replication.streams.search.searches import Searches
+from cute_logger.replication.streams.search.terms import Asked
 from cute_logger.storage.batches.batch import Batch
 from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
 from cute_logger.storage.batches.kafka import parse_kafka_batch
 from cute_logger.storage.batches.record import Record, StoredRecord, encode_records
 from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
 from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 
 from .applied import Applied
 from .in_turn import AtOnce

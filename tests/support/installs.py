@@ -8,17 +8,17 @@ from random import Random
 from typing import Any
 
 from cute_logger.replication.config import Limits, ReplicaConfig
-from cute_logger.replication.disk.held import Held
 from cute_logger.replication.engine.recovery import Recovered, recover
 from cute_logger.replication.raft.messages import SnapshotData, SnapshotOffer, SnapshotRead
 from cute_logger.replication.runtime.runtime import Jobs, Runtime
-from cute_logger.replication.sim.world.disk import SimDisk
-from cute_logger.replication.snapshots.catchup import Catchup
-from cute_logger.replication.snapshots.staging import Piece, Staging, plan
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateStream, encode_commands
+from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.snapshots.catchup import Catchup
+from cute_logger.replication.streams.snapshots.staging import Piece, Staging, plan
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.segments.names import store_path
+from cute_logger.testing.sim.engine.world.disk import SimDisk
 from support.applied import Applied
 from support.in_turn import InTurn
 

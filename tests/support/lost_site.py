@@ -16,7 +16,7 @@ from typing import NamedTuple
 import aiohttp
 
 from cute_logger.client import AsyncClient, CuteError
-from cute_logger.replication.inspection.survey import survey
+from cute_logger.replication.streams.inspection.survey import survey
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder
 
 from .processes import http

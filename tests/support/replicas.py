@@ -11,13 +11,13 @@ from typing import Any
 
 import pytest
 
+from cute_logger.common.tls.certificates import Certificates
 from cute_logger.node.requests.writes.kafka_appends import kafka_append
 from cute_logger.replication.config import Limits, ReplicaConfig, Timing
 from cute_logger.replication.errors import NoLeader, NotLeader, OutcomeUnknown
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.model.types import Append, Receipt
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.tls.certificates import Certificates
-from cute_logger.replication.types import Append, Receipt
 from cute_logger.storage.batches.kafka import parse_kafka_batch
 from cute_logger.storage.batches.record import Record, encode_records
 

@@ -7,9 +7,9 @@ from math import inf
 
 import pytest
 
-from cute_logger.replication.sim.checks.history import Outcome
 from cute_logger.testing.drill.judge import judge
 from cute_logger.testing.drill.observations import Append, Observations, Read, Served, mark_of
+from cute_logger.testing.sim.engine.checks.history import Outcome
 
 A, B, C, D = (mark_of(value) for value in (b"a", b"b", b"c", b"d"))
 NODES = ("n1", "n2", "n3")

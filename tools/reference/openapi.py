@@ -17,9 +17,9 @@ from msgspec import UnsetType, inspect
 from cute_logger.node.http.answers import PROBLEM
 from cute_logger.node.http.bodies import BATCHES, JSON, MSGPACK, Form
 from cute_logger.node.http.handlers import events, health
-from cute_logger.node.http.handlers.order.events import LogHeartbeat
-from cute_logger.node.http.handlers.order.forms import LOG
-from cute_logger.node.http.handlers.order.log import read_log
+from cute_logger.node.http.handlers.global_order.events import LogHeartbeat
+from cute_logger.node.http.handlers.global_order.forms import LOG
+from cute_logger.node.http.handlers.global_order.log import read_log
 from cute_logger.node.http.handlers.reads import read_records
 from cute_logger.node.http.handlers.records import append_records
 from cute_logger.node.http.handlers.tx import transact

@@ -19,7 +19,7 @@ from cute_logger.node.config_sources import default_text
 from cute_logger.node.requests.problems import TABLE, Facts
 from cute_logger.node.setting_values import Choice, Number
 from cute_logger.node.stream_settings import STREAM_SETTINGS
-from cute_logger.replication.limits import LIMITS
+from cute_logger.replication.model.limits import LIMITS
 
 from . import python as python_names
 from .docstrings import attributes

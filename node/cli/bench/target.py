@@ -7,7 +7,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager
 from typing import Protocol
 
-from ....client import AsyncClient, BatchingProducer
+from cute_logger.client import AsyncClient, BatchingProducer
+
 from .case import Case
 
 PAGE_RECORDS = 10_000

@@ -4,7 +4,7 @@
     n1.pem, n1-key.pem    for each node
 
 A node's certificate has the hosts it is reached by, for clients, and a URI with its id, for the
-other nodes (`replication/tls/certificates.py`).
+other nodes (`common/tls/certificates.py`).
 """
 
 from __future__ import annotations
@@ -30,9 +30,9 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from ....common.plain_text import read_plain
-from ....replication.tls.certificates import NODE_URI
-from ....storage.filesystem import share_owner
+from cute_logger.common.plain_text import read_plain
+from cute_logger.common.tls.certificates import NODE_URI
+from cute_logger.storage.filesystem import share_owner
 
 CA_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)

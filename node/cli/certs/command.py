@@ -45,7 +45,8 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
     The first time it makes the CA, too. Each node needs ca.pem and its own two files. Keep
     ca-key.pem to yourself: its holder can pose as any node. Nothing is replaced without --renew.
     """
-    from ....storage.filesystem import make_folders
+    from cute_logger.storage.filesystem import make_folders
+
     from .authority import opened, write
 
     hosts_of = dict(map(_parsed, nodes))

@@ -12,10 +12,11 @@ from urllib.parse import urlsplit
 
 import click
 
-from ....client.answers.cluster import ClusterInfo
-from ....client.calls.cluster import ClusterCalls
-from ....client.errors import CuteError
-from ....client.transport.trust import system_trust, trust_in
+from cute_logger.client.api.cluster import ClusterCalls
+from cute_logger.client.errors import CuteError
+from cute_logger.client.models.cluster import ClusterInfo
+from cute_logger.client.transport.trust import system_trust, trust_in
+
 from ..connect import client_of, json_option, on_loop, server_option, urls_of
 from ..output import print_json
 from .findings import Finding, Survey, diagnose

@@ -8,9 +8,10 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, TypeAlias
 
-from ....client.answers.cluster import ClusterInfo, NodeInfo
-from ....common.removed_jobs import TRIMMED
-from ....common.units import about_duration, about_size
+from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
+from cute_logger.common.removed_jobs import TRIMMED
+from cute_logger.common.units import about_duration, about_size
+
 from .quorum import majority_of, spare_count, voters_of
 
 CLOCK_OFF_MS: Final = 1_000

@@ -14,11 +14,12 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import Final
 
-from ....common.units import about_duration, about_size
-from ....replication.tls.certificates import DAY_S, WARNING_S
-from ....storage.errors import FolderLocked
-from ....storage.filesystem import OS_FILES
-from ....storage.folder.data_folder import LOCK_NAME
+from cute_logger.common.tls.certificates import DAY_S, WARNING_S
+from cute_logger.common.units import about_duration, about_size
+from cute_logger.storage.errors import FolderLocked
+from cute_logger.storage.filesystem import OS_FILES
+from cute_logger.storage.folder.data_folder import LOCK_NAME
+
 from ...addresses import Address
 from ...config import ConfigError, NodeConfig
 from ...config_sources import changed_texts

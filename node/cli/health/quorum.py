@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from ....client.answers.cluster import ClusterInfo, NodeInfo
+from cute_logger.client.models.cluster import ClusterInfo, NodeInfo
 
 
 def voters_of(info: ClusterInfo) -> list[NodeInfo]:

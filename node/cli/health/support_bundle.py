@@ -19,9 +19,10 @@ from typing import Any, Final
 import aiohttp
 import click
 
-from ....client import CuteError
-from ....common.plain_text import read_plain
-from ....replication.levels import build_version
+from cute_logger.client import CuteError
+from cute_logger.common.plain_text import read_plain
+from cute_logger.replication.levels import build_version
+
 from ...config import SETTINGS
 from ..connect import connected, on_loop, server_option, urls_of
 from ..positions import LocalPath

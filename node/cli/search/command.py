@@ -11,9 +11,10 @@ from typing import Any
 
 import click
 
-from ....client.answers.conditions import TermValue
-from ....client.calls.indexes import IndexCalls
-from ....client.calls.terms import TypedTerm, is_mistakable
+from cute_logger.client.api.indexes import IndexCalls
+from cute_logger.client.api.terms import TypedTerm, is_mistakable
+from cute_logger.client.models.conditions import TermValue
+
 from ..connect import connected, on_loop, reaching, server_option, stream_argument
 from ..positions import Position, PositionType
 from ..read_command import (

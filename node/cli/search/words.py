@@ -11,7 +11,7 @@ from contextlib import suppress
 import click
 import msgspec
 
-from ....client.answers.conditions import TermValue
+from cute_logger.client.models.conditions import TermValue
 
 Words = list[list[tuple[str, str]]]
 """A query's items, each with the names of its indexes and their values as they were typed."""

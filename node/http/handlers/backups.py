@@ -12,7 +12,8 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from ....storage.segments.names import SegmentName
+from cute_logger.storage.segments.names import SegmentName
+
 from ...requests.problems import Problem
 from ...requests.queries import Count, LevelQuery, Query, WriteQuery
 from ..answers import answer, begin, delivering

@@ -9,7 +9,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ....replication.limits import LimitUse
+from cute_logger.replication.model.limits import LimitUse
+
 from ...addresses import Address, is_loopback, parse_address
 from ...nearest import unknown
 from ...requests.admission.access import Caller

@@ -25,14 +25,11 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 from aiohttp import web
 
-from ....common.units import KiB, MiB
-from ....replication.calls.decoder import INLINE_WEIGHT, headers_weight
-from ....replication.errors import (
-    OffsetTrimmed,
-    ReplicationError,
-    check_range,
-)
-from ....replication.types import StreamInfo
+from cute_logger.common.units import KiB, MiB
+from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
+from cute_logger.replication.errors import OffsetTrimmed, ReplicationError, check_range
+from cute_logger.replication.model.types import StreamInfo
+
 from ...requests.admission.turns import bytes_us, page_us
 from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery

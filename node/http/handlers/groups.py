@@ -11,11 +11,12 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....replication.errors import UnknownGroup
-from ....replication.limits import LIMITS
-from ....replication.patterns import is_order
-from ....replication.state.groups import unknown_group
-from ....replication.types import GroupInfo, OffsetCommit
+from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.model.limits import LIMITS
+from cute_logger.replication.model.patterns import is_order
+from cute_logger.replication.model.types import GroupInfo, OffsetCommit
+from cute_logger.replication.state.groups import unknown_group
+
 from ...requests.admission.access import Caller
 from ...requests.problems import Problem, invalid
 from ...requests.queries import Count, LeaseQuery, LevelQuery, StreamQuery, WriteQuery

@@ -7,7 +7,8 @@ from typing import Final, Literal
 import msgspec
 from aiohttp import web
 
-from ....replication.measures import DamagedPlace
+from cute_logger.replication.model.measures import DamagedPlace
+
 from ...requests.admission.context import Context
 from ...requests.problems import Problem
 from ..answers import answer

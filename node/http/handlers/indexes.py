@@ -9,9 +9,10 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from ....replication.errors import UnknownIndex
-from ....replication.state.index_definitions import IndexInfo
-from ....storage.indexes.values import source_of
+from cute_logger.replication.errors import UnknownIndex
+from cute_logger.replication.state.index_definitions import IndexInfo
+from cute_logger.storage.indexes.values import source_of
+
 from ...requests.problems import invalid
 from ...requests.queries import LevelQuery, WriteQuery
 from ...requests.reads.freshness import find_or_catch_up, with_stream

@@ -11,11 +11,12 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....common.removed_jobs import RemovedJobs
-from ....replication.errors import UnknownGroup
-from ....replication.open_jobs import JobInfo
-from ....replication.types import JobsWork, LeasedJobs, ReturnedJobs
-from ....storage.batches.record import StoredRecord
+from cute_logger.common.removed_jobs import RemovedJobs
+from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.model.open_jobs import JobInfo
+from cute_logger.replication.model.types import JobsWork, LeasedJobs, ReturnedJobs
+from cute_logger.storage.batches.record import StoredRecord
+
 from ...requests.names import checked_name
 from ...requests.problems import invalid
 from ...requests.queries import Count, StreamQuery, WriteQuery

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 
-from ....replication.cluster_status import ClusterStatus
+from cute_logger.replication.model.cluster_status import ClusterStatus
 
 
 def voters(status: ClusterStatus) -> Iterator[Metric]:

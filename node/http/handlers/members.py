@@ -7,7 +7,8 @@ from typing import Final
 import msgspec
 from aiohttp import web
 
-from ....replication.cluster_status import ClusterStatus
+from cute_logger.replication.model.cluster_status import ClusterStatus
+
 from ...logs import LAST_LINES, Line
 from ...nearest import unknown
 from ...requests.problems import Problem, invalid

@@ -25,10 +25,11 @@ from prometheus_client.core import (
 from prometheus_client.exposition import CONTENT_TYPE_LATEST, generate_latest
 from prometheus_client.registry import Collector
 
-from ....replication.cluster_status import ClusterStatus
-from ....replication.levels import build_version
-from ....replication.measures import Durations, Vitals
-from ....replication.replica import Replica
+from cute_logger.replication.levels import build_version
+from cute_logger.replication.model.cluster_status import ClusterStatus
+from cute_logger.replication.model.measures import Durations, Vitals
+from cute_logger.replication.replica import Replica
+
 from ...event_loop import stalls
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context

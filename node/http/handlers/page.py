@@ -1,4 +1,4 @@
-"""The web page at `/`, and its files: those in `node/page/`, served unchanged.
+"""The web page at `/`, and its files: those in `node/ui/`, served unchanged.
 
 Everything comes from the node, so the page works without the internet. Its content security policy
 lets the browser load nothing else, and connect only to the nodes of this cluster.
@@ -19,7 +19,7 @@ from ...requests.problems import Problem
 from ..browsers import origins_of_nodes
 from ..request import Request
 
-_FOLDER: Final = Path(__file__).parents[2] / "page"
+_FOLDER: Final = Path(__file__).parents[2] / "ui"
 _TYPES: Final = {
     ".css": "text/css; charset=utf-8",
     ".html": "text/html; charset=utf-8",

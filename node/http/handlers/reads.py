@@ -24,10 +24,11 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
-from ....common.headers import HEADER_LIST
-from ....replication.calls.decoder import RECORD_WEIGHT, headers_weight
-from ....replication.types import StreamInfo
-from ....storage.batches.record import StoredRecord
+from cute_logger.common.headers import HEADER_LIST
+from cute_logger.replication.api.decoder import RECORD_WEIGHT, headers_weight
+from cute_logger.replication.model.types import StreamInfo
+from cute_logger.storage.batches.record import StoredRecord
+
 from ...requests.admission.turns import PAGE_US, page_us
 from ...requests.problems import invalid
 from ...requests.queries import ReadQuery

@@ -13,13 +13,14 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....common.headers import merged, to_stored
-from ....common.moments import due_header, due_ms, looks_like_seconds, to_ms
-from ....replication.calls.decoder import INLINE_WEIGHT
-from ....replication.errors import UnknownStream
-from ....replication.state.settings import APPEND_BYTES
-from ....replication.types import Append, ProducerStamp
-from ....storage.batches.record import Record, encode_records, packed_length, record_size
+from cute_logger.common.headers import merged, to_stored
+from cute_logger.common.moments import due_header, due_ms, looks_like_seconds, to_ms
+from cute_logger.replication.api.decoder import INLINE_WEIGHT
+from cute_logger.replication.errors import UnknownStream
+from cute_logger.replication.model.types import Append, ProducerStamp
+from cute_logger.replication.state.settings import APPEND_BYTES
+from cute_logger.storage.batches.record import Record, encode_records, packed_length, record_size
+
 from ...requests.admission.context import Context
 from ...requests.names import checked_key
 from ...requests.problems import Problem, invalid

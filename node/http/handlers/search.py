@@ -11,15 +11,16 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....common.moments import END_MS
-from ....replication.calls.decoder import headers_weight
-from ....replication.calls.indexes import SearchResult
-from ....replication.errors import UnknownIndex, UnknownKey
-from ....replication.search.query_pages import AskedQuery
-from ....replication.search.terms import Asked
-from ....replication.types import StreamInfo
-from ....storage.batches.record import StoredRecord
-from ....storage.indexes.values import TermType
+from cute_logger.common.moments import END_MS
+from cute_logger.replication.api.decoder import headers_weight
+from cute_logger.replication.api.indexes import SearchResult
+from cute_logger.replication.errors import UnknownIndex, UnknownKey
+from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.streams.search.query_pages import AskedQuery
+from cute_logger.replication.streams.search.terms import Asked
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.values import TermType
+
 from ...requests.admission.context import Context
 from ...requests.names import checked_index
 from ...requests.queries import Count, StreamQuery

@@ -7,7 +7,8 @@ from typing import Final
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from ....replication.replica import Replica
+from cute_logger.replication.replica import Replica
+
 from ...requests.admission.access import Caller
 
 INDEXES_TOLD: Final = 20

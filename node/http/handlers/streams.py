@@ -9,9 +9,10 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
-from ....replication.errors import StreamExists
-from ....replication.partitions import PARTITIONS_MAX
-from ....replication.types import StreamConfig, StreamInfo
+from cute_logger.replication.errors import StreamExists
+from cute_logger.replication.model.partitions import PARTITIONS_MAX
+from cute_logger.replication.model.types import StreamConfig, StreamInfo
+
 from ...requests.problems import Difference, Problem, invalid
 from ...requests.queries import Count, LevelQuery, StreamQuery, WriteQuery
 from ...requests.reads.freshness import with_stream

@@ -10,7 +10,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....replication.state.tokens import Role, Token
+from cute_logger.replication.state.tokens import Role, Token
+
 from ...requests.admission.access import OWN_NAMES, digest_of
 from ...requests.problems import invalid
 from ...requests.queries import Count, LevelQuery, WriteQuery

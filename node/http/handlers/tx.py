@@ -10,7 +10,8 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
-from ....replication.types import Append, DoneJobs, OffsetCommit, Transaction
+from cute_logger.replication.model.types import Append, DoneJobs, OffsetCommit, Transaction
+
 from ...requests.admission.access import Caller
 from ...requests.admission.context import Context
 from ...requests.names import checked_name, checked_position

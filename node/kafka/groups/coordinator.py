@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
-from ....replication.errors import ReplicationError
-from ....replication.limits import LIMITS
-from ....replication.rosters import Committer, Roster
+from cute_logger.replication.errors import ReplicationError
+from cute_logger.replication.model.limits import LIMITS
+from cute_logger.replication.model.rosters import Committer, Roster
+
 from ...requests.admission.context import Budget, Context
 from ...requests.problems import Problem
 from ..protocol.errors import (

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from ....replication.rosters import MemberRow, Roster
+from cute_logger.replication.model.rosters import MemberRow, Roster
 
 
 class Draft:

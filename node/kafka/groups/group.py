@@ -23,7 +23,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ....replication.rosters import MEMBER_BYTES, MemberRow, Roster
+from cute_logger.replication.model.rosters import MEMBER_BYTES, MemberRow, Roster
+
 from ...requests.admission.context import Budget
 from ..protocol.errors import (
     FENCED_INSTANCE_ID,

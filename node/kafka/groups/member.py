@@ -9,7 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from ....replication.rosters import MemberRow
+from cute_logger.replication.model.rosters import MemberRow
+
 from ..protocol.errors import Refusal
 from ..protocol.fields import KINDS, Array, MalformedRequest, Reader, Values
 

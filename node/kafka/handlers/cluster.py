@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ....replication.partitions import partition_name
+from cute_logger.replication.model.partitions import partition_name
+
 from ...stream_settings import complete_stream_config
 from ..acts import note_creation
 from ..broker import Cluster

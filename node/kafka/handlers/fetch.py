@@ -11,15 +11,16 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from ....common.units import KiB, MiB
-from ....replication.calls.decoder import HEAVY, KAFKA_WEIGHT, RECORD_WEIGHT
-from ....replication.errors import BeyondHighWatermark
-from ....replication.state.stream import Stream
-from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import BATCH_BYTES_MAX, Batch
-from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from ....storage.batches.kafka_batch import kafka_slice
-from ....storage.filesystem import Buffer
+from cute_logger.common.units import KiB, MiB
+from cute_logger.replication.api.decoder import HEAVY, KAFKA_WEIGHT, RECORD_WEIGHT
+from cute_logger.replication.errors import BeyondHighWatermark
+from cute_logger.replication.model.types import ReadResult, StreamInfo
+from cute_logger.replication.state.stream import Stream
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, Batch
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
+from cute_logger.storage.batches.kafka_batch import kafka_slice
+from cute_logger.storage.filesystem import Buffer
+
 from ...requests.admission.turns import PAGE_US
 from ...requests.problems import Problem
 from ..calls import Call

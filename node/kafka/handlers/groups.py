@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
-from ....replication.errors import ReplicationError, UnknownGroup
+from cute_logger.replication.errors import ReplicationError, UnknownGroup
+
 from ...requests.problems import Problem
 from ..calls import Call
 from ..groups.group import EMPTY

@@ -6,7 +6,8 @@ from collections.abc import Awaitable, Callable
 from functools import wraps
 from typing import Final
 
-from ....replication.rosters import MemberRow
+from cute_logger.replication.model.rosters import MemberRow
+
 from ..calls import Call, address_of
 from ..groups.group import JOINING, Group
 from ..groups.member import Member

@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from ....replication.calls.reads import Reads
-from ....replication.errors import ReplicationError
-from ....replication.state.tokens import Role
-from ....replication.types import StreamInfo
+from cute_logger.replication.api.reads import Reads
+from cute_logger.replication.errors import ReplicationError
+from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.state.tokens import Role
+
 from ..calls import Call
 from ..protocol.errors import refusal_of
 from ..protocol.fields import Values

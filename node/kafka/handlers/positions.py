@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from typing import Final
 
-from ....replication.errors import UnknownGroup
-from ....replication.partitions import split_partition
-from ....replication.patterns import is_order
-from ....replication.rosters import Committer
-from ....replication.types import OffsetCommit
+from cute_logger.replication.errors import UnknownGroup
+from cute_logger.replication.model.partitions import split_partition
+from cute_logger.replication.model.patterns import is_order
+from cute_logger.replication.model.rosters import Committer
+from cute_logger.replication.model.types import OffsetCommit
+
 from ..calls import Call, each_once
 from ..protocol.errors import (
     GROUP_SUBSCRIBED_TO_TOPIC,

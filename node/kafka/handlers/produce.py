@@ -6,12 +6,12 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from ....replication.calls.decoder import INLINE_WEIGHT, KAFKA_WEIGHT
-from ....replication.errors import DiskFull, InvalidRequest, ReplicationError, Throttled
-from ....replication.partitions import partition_name
-from ....replication.state.settings import compacts
-from ....replication.types import Append, Receipt
-from ....storage.batches.kafka import (
+from cute_logger.replication.api.decoder import INLINE_WEIGHT, KAFKA_WEIGHT
+from cute_logger.replication.errors import DiskFull, InvalidRequest, ReplicationError, Throttled
+from cute_logger.replication.model.partitions import partition_name
+from cute_logger.replication.model.types import Append, Receipt
+from cute_logger.replication.state.settings import compacts
+from cute_logger.storage.batches.kafka import (
     INVALID_RECORD,
     KAFKA_HEADER_SIZE,
     MESSAGE_TOO_LARGE,
@@ -20,6 +20,7 @@ from ....storage.batches.kafka import (
     is_small,
     parse_kafka_batch,
 )
+
 from ...requests.problems import Problem
 from ...requests.writes.compression import INLINE_BYTES_MAX
 from ...requests.writes.kafka_appends import kafka_append, keyless_in

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from ....replication.state.settings import POLICY
-from ....replication.types import StreamConfig
+from cute_logger.replication.model.types import StreamConfig
+from cute_logger.replication.state.settings import POLICY
+
 from ...stream_settings import (
     STREAM_SETTINGS,
     StreamConfigError,

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Awaitable, Callable
 
-from ....replication.errors import unknown_stream
-from ....replication.partitions import PARTITIONS_MAX
+from cute_logger.replication.errors import unknown_stream
+from cute_logger.replication.model.partitions import PARTITIONS_MAX
+
 from ..calls import Call, each_once
 from ..partitions import NO_ID
 from ..protocol.errors import (

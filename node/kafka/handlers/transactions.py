@@ -7,15 +7,12 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Final
 
-from ....replication.errors import (
-    ProducerExpired,
-    ProducerFenced,
-    TransactionEnded,
-)
-from ....replication.partitions import partition_name
-from ....replication.rosters import Committer
-from ....replication.state.commands import Part
-from ....replication.types import OffsetCommit
+from cute_logger.replication.errors import ProducerExpired, ProducerFenced, TransactionEnded
+from cute_logger.replication.model.partitions import partition_name
+from cute_logger.replication.model.rosters import Committer
+from cute_logger.replication.model.types import OffsetCommit
+from cute_logger.replication.state.commands import Part
+
 from ...requests.names import PRODUCER_CHARS_MAX
 from ..calls import Call
 from ..late_requests import Channel

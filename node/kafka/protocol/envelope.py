@@ -5,8 +5,9 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from ....common.units import MiB
-from ....storage.filesystem import Buffer
+from cute_logger.common.units import MiB
+from cute_logger.storage.filesystem import Buffer
+
 from .fields import MalformedRequest, Reader, Values, Writer
 from .messages import API_VERSIONS, MESSAGES, PRODUCE, Message
 

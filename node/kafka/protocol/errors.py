@@ -6,8 +6,9 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-from ....replication.errors import ReplicationError, StaleMember, StreamReplaced
-from ....storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
+from cute_logger.replication.errors import ReplicationError, StaleMember, StreamReplaced
+from cute_logger.storage.batches.kafka import CORRUPT_MESSAGE, MESSAGE_TOO_LARGE, BadKafkaBatch
+
 from ...requests.problems import Problem, problem_of
 
 logger = logging.getLogger(__name__)

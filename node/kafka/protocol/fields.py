@@ -16,7 +16,7 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
-from ....storage.filesystem import Buffer
+from cute_logger.storage.filesystem import Buffer
 
 MEMBERS_MAX: Final = 50_000
 LATEST: Final = 99

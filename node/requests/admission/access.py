@@ -25,11 +25,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final
 
-from ....replication.errors import NotReady
-from ....replication.partitions import whole_of
-from ....replication.patterns import is_order
-from ....replication.replica import Replica
-from ....replication.state.tokens import Role, Token
+from cute_logger.replication.errors import NotReady
+from cute_logger.replication.model.partitions import whole_of
+from cute_logger.replication.model.patterns import is_order
+from cute_logger.replication.replica import Replica
+from cute_logger.replication.state.tokens import Role, Token
+
 from ...config import ConfigError, NodeConfig
 from ...secret_files import is_open_to_others, read_secrets
 from ..problems import Problem

@@ -15,9 +15,9 @@ from typing import Final
 
 import msgspec
 
-from ....common.units import KiB
-from ....replication.errors import ReplicationError, ShuttingDown
-from ....replication.replica import Replica
+from cute_logger.common.units import KiB
+from cute_logger.replication.errors import ReplicationError, ShuttingDown
+from cute_logger.replication.replica import Replica
 
 logger = logging.getLogger(__name__)
 

@@ -6,7 +6,8 @@ import asyncio
 from abc import ABC, abstractmethod
 from typing import Final, cast
 
-from ....common.units import KiB
+from cute_logger.common.units import KiB
+
 from .access import ANYBODY, STRANGER
 from .context import Context
 from .slot import ConnectionSlot

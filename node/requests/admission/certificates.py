@@ -7,7 +7,8 @@ from functools import cache
 
 from yarl import URL
 
-from ....replication.tls.certificates import BadCertificate, Certificates, TlsFiles
+from cute_logger.common.tls.certificates import BadCertificate, Certificates, TlsFiles
+
 from ...config import ConfigError, NodeConfig
 
 

@@ -11,14 +11,15 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple, Protocol
 
-from ....replication.derived_work import report
-from ....replication.errors import NotReady, ReplicationError, UnknownStream
-from ....replication.measures import Vitals
-from ....replication.replica import Replica
-from ....replication.runtime.descriptors import descriptor_shares
-from ....replication.state.settings import APPEND_BYTES
-from ....replication.tls.certificates import Certificates
-from ....replication.types import StreamConfig
+from cute_logger.common.tls.certificates import Certificates
+from cute_logger.replication.errors import NotReady, ReplicationError, UnknownStream
+from cute_logger.replication.model.derived_work import report
+from cute_logger.replication.model.measures import Vitals
+from cute_logger.replication.model.types import StreamConfig
+from cute_logger.replication.replica import Replica
+from cute_logger.replication.runtime.descriptors import descriptor_shares
+from cute_logger.replication.state.settings import APPEND_BYTES
+
 from ...config import NodeConfig
 from ..problems import Problem
 from .access import Access, Caller, root_tokens

@@ -8,8 +8,9 @@ from collections.abc import Callable, Iterator
 from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
-from ....replication.errors import ReplicationError
-from ....replication.replica import Replica
+from cute_logger.replication.errors import ReplicationError
+from cute_logger.replication.replica import Replica
+
 from ..problems import Problem
 
 AWAY_S: Final = 0.5

@@ -14,11 +14,12 @@ from collections.abc import Sequence
 from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
-from ....replication.errors import OffsetTrimmed
-from ....replication.search.downward import Descent
-from ....replication.types import StreamInfo
-from ....storage.batches.batch import Batch
-from ....storage.filesystem import Buffer
+from cute_logger.replication.errors import OffsetTrimmed
+from cute_logger.replication.model.types import StreamInfo
+from cute_logger.replication.streams.search.downward import Descent
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.filesystem import Buffer
+
 from ..admission.context import Context
 from ..queries import INTEGER_MAX, ReadQuery
 from .freshness import before_refusing

@@ -9,14 +9,15 @@ from typing import Final, TypeVar
 
 from msgspec import UnsetType
 
-from ....replication.errors import (
+from cute_logger.replication.errors import (
     NoLeader,
     NotCaughtUp,
     StreamReplaced,
     TooStale,
     UnknownStream,
 )
-from ....replication.types import StreamInfo
+from cute_logger.replication.model.types import StreamInfo
+
 from ..admission.access import Caller
 from ..admission.context import Context
 from ..problems import Problem

@@ -17,19 +17,20 @@ from typing import Final, NamedTuple
 
 from msgspec import UnsetType
 
-from ....common.units import KiB, MiB
-from ....replication.calls.decoder import headers_weight
-from ....replication.calls.reads import Reads
-from ....replication.errors import OffsetTrimmed, UnknownStream
-from ....replication.order.merge import Merge, Part
-from ....replication.order.order import LogGap, Overtaken
-from ....replication.order.places import Place
-from ....replication.search.parts import size_of
-from ....replication.state.stream import Stream
-from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
-from ....storage.batches.codec import CODEC_NONE
-from ....storage.batches.record import StoredRecord
-from ....storage.filesystem import Buffer
+from cute_logger.common.units import KiB, MiB
+from cute_logger.replication.api.decoder import headers_weight
+from cute_logger.replication.api.reads import Reads
+from cute_logger.replication.errors import OffsetTrimmed, UnknownStream
+from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.global_order.merge import Merge, Part
+from cute_logger.replication.streams.global_order.order import LogGap, Overtaken
+from cute_logger.replication.streams.global_order.places import Place
+from cute_logger.replication.streams.search.parts import size_of
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch
+from cute_logger.storage.batches.codec import CODEC_NONE
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.filesystem import Buffer
+
 from ..admission.access import Caller
 from ..admission.context import Context
 from ..admission.turns import PAGE_US, TURN_US, Share

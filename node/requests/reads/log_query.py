@@ -10,11 +10,12 @@ from typing import Annotated, Final, Literal
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ....common.headers import HEADER_LIST, from_stored
-from ....common.moments import is_time_not_offset, looks_like_seconds, parse_place
-from ....replication.order.places import Place
-from ....replication.patterns import Patterns, patterns_of
-from ....storage.batches.record import StoredRecord
+from cute_logger.common.headers import HEADER_LIST, from_stored
+from cute_logger.common.moments import is_time_not_offset, looks_like_seconds, parse_place
+from cute_logger.replication.model.patterns import Patterns, patterns_of
+from cute_logger.replication.streams.global_order.places import Place
+from cute_logger.storage.batches.record import StoredRecord
+
 from ..names import checked_patterns
 from ..problems import invalid
 from ..queries import Count, LevelQuery

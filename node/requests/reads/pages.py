@@ -16,18 +16,25 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from ....common.headers import ShownHeaders, from_stored, in_json
-from ....common.moments import SECONDS_END, looks_like_seconds, parse_place
-from ....common.units import KiB
-from ....replication.calls.decoder import INLINE_WEIGHT
-from ....replication.errors import BeyondHighWatermark
-from ....replication.search.parts import size_of
-from ....replication.types import ReadResult, StreamInfo
-from ....storage.batches.batch import BATCH_BYTES_MAX, BATCH_HEADER_SIZE, Batch, repacked, unplaced
-from ....storage.batches.codec import CODEC_KAFKA, CODEC_NONE
-from ....storage.batches.places import CODEC_PLACED
-from ....storage.batches.record import StoredRecord
-from ....storage.filesystem import Buffer
+from cute_logger.common.headers import ShownHeaders, from_stored, in_json
+from cute_logger.common.moments import SECONDS_END, looks_like_seconds, parse_place
+from cute_logger.common.units import KiB
+from cute_logger.replication.api.decoder import INLINE_WEIGHT
+from cute_logger.replication.errors import BeyondHighWatermark
+from cute_logger.replication.model.types import ReadResult, StreamInfo
+from cute_logger.replication.streams.search.parts import size_of
+from cute_logger.storage.batches.batch import (
+    BATCH_BYTES_MAX,
+    BATCH_HEADER_SIZE,
+    Batch,
+    repacked,
+    unplaced,
+)
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE
+from cute_logger.storage.batches.places import CODEC_PLACED
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.filesystem import Buffer
+
 from ..admission.context import Context
 from ..admission.turns import TURN_US, Share
 from ..problems import invalid

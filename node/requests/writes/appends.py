@@ -27,9 +27,9 @@ from typing import Final
 
 import msgspec
 
-from ....common.units import KiB
-from ....replication.types import Append, NoRecord, ProducerStamp
-from ....storage.batches.batch import (
+from cute_logger.common.units import KiB
+from cute_logger.replication.model.types import Append, NoRecord, ProducerStamp
+from cute_logger.storage.batches.batch import (
     BATCH_BYTES_MAX,
     BATCH_HEADER_SIZE,
     CHAIN_START,
@@ -37,8 +37,9 @@ from ....storage.batches.batch import (
     Batch,
     parse_batch,
 )
-from ....storage.batches.codec import CODECS
-from ....storage.errors import CorruptBatch, UnpacksTooLarge
+from cute_logger.storage.batches.codec import CODECS
+from cute_logger.storage.errors import CorruptBatch, UnpacksTooLarge
+
 from ...stream_settings import RECORDS_MAX
 from ..admission.context import Context
 from ..admission.turns import TURN_US

@@ -7,11 +7,12 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ....common.units import KiB
-from ....replication.state.dedupe import body_digest
-from ....replication.types import Append, StreamConfig
-from ....storage.batches.batch import BODY_BYTES_MAX
-from ....storage.batches.codec import CODEC_NONE, CODECS, pack
+from cute_logger.common.units import KiB
+from cute_logger.replication.model.types import Append, StreamConfig
+from cute_logger.replication.state.dedupe import body_digest
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX
+from cute_logger.storage.batches.codec import CODEC_NONE, CODECS, pack
+
 from ...stream_settings import KAFKA_CODECS
 
 INLINE_BYTES_MAX: Final = 256 * KiB

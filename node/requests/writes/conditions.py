@@ -11,8 +11,9 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
-from ....replication.types import NoRecord
-from ....storage.indexes.values import TermType
+from cute_logger.replication.model.types import NoRecord
+from cute_logger.storage.indexes.values import TermType
+
 from ..problems import invalid
 from ..queries import INTEGER_MAX, Count
 from ..terms import Items, check_size, items_of

@@ -15,12 +15,13 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from ....replication.state.dedupe import body_digest
-from ....storage.batches.batch import Batch
-from ....storage.batches.codec import codec_name, unpack
-from ....storage.batches.record import decode_rows, header_counts, row_size
-from ....storage.errors import CorruptBatch, UnpacksTooLarge
-from ....storage.filesystem import Buffer
+from cute_logger.replication.state.dedupe import body_digest
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.codec import codec_name, unpack
+from cute_logger.storage.batches.record import decode_rows, header_counts, row_size
+from cute_logger.storage.errors import CorruptBatch, UnpacksTooLarge
+from cute_logger.storage.filesystem import Buffer
+
 from ..problems import invalid
 from .header_limits import RECORD_HEADERS_MAX, check_header_counts, header_count
 

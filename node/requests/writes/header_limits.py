@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
-from ....common.headers import HEADER_LIST
+from cute_logger.common.headers import HEADER_LIST
+
 from ..problems import invalid
 
 RECORD_HEADERS_MAX: Final = 2**19

@@ -16,15 +16,13 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from ....common.headers import from_stored, mapping_of, pairs_of, to_stored
-from ....common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
-from ....common.units import MiB
-from ....replication.calls.decoder import headers_weight
-from ....replication.calls.jobs import without_report
-from ....replication.errors import DiskFull, LeaseLost, Refused, UnknownStream
-from ....replication.replica import Replica
-from ....replication.search.parts import size_of
-from ....replication.types import (
+from cute_logger.common.headers import from_stored, mapping_of, pairs_of, to_stored
+from cute_logger.common.moments import NOT_BEFORE, due_header, due_ms, is_not_before
+from cute_logger.common.units import MiB
+from cute_logger.replication.api.decoder import headers_weight
+from cute_logger.replication.api.jobs import without_report
+from cute_logger.replication.errors import DiskFull, LeaseLost, Refused, UnknownStream
+from cute_logger.replication.model.types import (
     Append,
     DoneJobs,
     JobsWork,
@@ -34,7 +32,10 @@ from ....replication.types import (
     TakenJobs,
     Transaction,
 )
-from ....storage.batches.record import Record, StoredRecord, encode_records, record_size
+from cute_logger.replication.replica import Replica
+from cute_logger.replication.streams.search.parts import size_of
+from cute_logger.storage.batches.record import Record, StoredRecord, encode_records, record_size
+
 from ..admission.access import Caller
 from ..admission.context import Context
 from ..names import checked_name

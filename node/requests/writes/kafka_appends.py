@@ -11,13 +11,13 @@ for each in result.batches:
 
 from __future__ import annotations
 
-from ....replication.state.dedupe import kafka_digest
-from ....replication.state.settings import compacts
-from ....replication.types import Append, ProducerStamp, StreamConfig
-from ....storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
-from ....storage.batches.codec import CODEC_KAFKA, unpack
-from ....storage.batches.kafka import NO_TIMESTAMP, KafkaBatch, expands_beyond
-from ....storage.batches.record import decode_rows
+from cute_logger.replication.model.types import Append, ProducerStamp, StreamConfig
+from cute_logger.replication.state.dedupe import kafka_digest
+from cute_logger.replication.state.settings import compacts
+from cute_logger.storage.batches.batch import BATCH_BYTES_MAX, BODY_BYTES_MAX
+from cute_logger.storage.batches.codec import CODEC_KAFKA, unpack
+from cute_logger.storage.batches.kafka import NO_TIMESTAMP, KafkaBatch, expands_beyond
+from cute_logger.storage.batches.record import decode_rows
 
 
 def kafka_append(

@@ -25,10 +25,11 @@ from typing import TypeAlias
 
 import msgspec
 
-from ....storage.numbers import Number
+from cute_logger.storage.numbers import Number
+
 from ... import levels
-from ...limits import LIMITS
-from ...open_jobs import JobCounts
+from ...model.limits import LIMITS
+from ...model.open_jobs import JobCounts
 from ..stream import Stream
 from .queue import JobQueue, OpenJob
 from .removed import RemovalReports

@@ -10,9 +10,10 @@ from typing import NamedTuple
 
 import msgspec
 
-from ....storage.numbers import NUMBER_MAX, Number
-from ...open_jobs import JobCounts, JobInfo
-from ...types import LeasedJobs, ReturnedJobs
+from cute_logger.storage.numbers import NUMBER_MAX, Number
+
+from ...model.open_jobs import JobCounts, JobInfo
+from ...model.types import LeasedJobs, ReturnedJobs
 from ..commands import OfferJobs, Timestamp, WorkJobs
 
 STALE_MAX = 1_000

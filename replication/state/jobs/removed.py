@@ -9,7 +9,7 @@ import logging
 from dataclasses import asdict, replace
 from typing import Final, TypeAlias
 
-from ....common.removed_jobs import CAUSES, RemovedJobs
+from cute_logger.common.removed_jobs import CAUSES, RemovedJobs
 
 logger = logging.getLogger(__name__)
 

@@ -30,9 +30,9 @@ from ...errors import (
     TransactionEnded,
     unknown_stream,
 )
-from ...kafka_ids import is_later
 from ...levels import NEWEST_LEVEL
-from ...limits import LIMITS, refusal
+from ...model.kafka_ids import is_later
+from ...model.limits import LIMITS, refusal
 from ..commands import (
     AppendBatch,
     EndTransaction,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
-from ...kafka_ids import is_later
+from ...model.kafka_ids import is_later
 from ..commands import AppendBatch, CommitOffset, Part, Transact
 
 PART_BYTES = 256

@@ -14,8 +14,8 @@ from msgspec.structs import replace
 
 from ...errors import Refused, StaleMember
 from ...levels import NEWEST_LEVEL
-from ...limits import LIMITS, refusal
-from ...rosters import Committer, Roster
+from ...model.limits import LIMITS, refusal
+from ...model.rosters import Committer, Roster
 from ..commands import PutGroup
 
 _BYTES_PER_SECTION = 1 << 20

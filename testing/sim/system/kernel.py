@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn, TypeVar
 
 from greenlet import getcurrent, greenlet
 
-from ....replication.sim.world.scheduler import Scheduler, Trace
+from ..engine.world.scheduler import Scheduler, Trace
 
 T = TypeVar("T")
 

@@ -13,12 +13,13 @@ from typing import Any, Final, TypeAlias
 
 from aiokafka.record.default_records import DefaultRecordBatch
 
-from ....client.async_client import AsyncClient
-from ....node.kafka.broker import address_in
-from ....node.kafka.protocol.envelope import answer_of, bytes_of
-from ....node.kafka.protocol.errors import FENCED_LEADER_EPOCH, OFFSET_OUT_OF_RANGE
-from ....node.kafka.protocol.fields import Values
-from ....node.kafka.protocol.messages import MESSAGES
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.node.kafka.broker import address_in
+from cute_logger.node.kafka.protocol.envelope import answer_of, bytes_of
+from cute_logger.node.kafka.protocol.errors import FENCED_LEADER_EPOCH, OFFSET_OUT_OF_RANGE
+from cute_logger.node.kafka.protocol.fields import Values
+from cute_logger.node.kafka.protocol.messages import MESSAGES
+
 from .ledger import EVENTS, Ledger, Reader
 
 Ask: TypeAlias = Callable[..., Awaitable[Values]]

@@ -13,7 +13,8 @@ from aiokafka.client import AIOKafkaClient
 from aiokafka.errors import KafkaError, OutOfOrderSequenceNumber
 from aiokafka.protocol.commit import OffsetCommitRequest
 
-from ....client.async_client import AsyncClient
+from cute_logger.client.async_client import AsyncClient
+
 from .ledger import EVENTS, Ledger, Reader, values_of
 
 COPIES: Final = "copies-by-kafka"

@@ -14,7 +14,8 @@ from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable
 from typing import Final
 
-from ....client.async_client import AsyncClient
+from cute_logger.client.async_client import AsyncClient
+
 from ..plan import REPLACEMENTS
 from ..scenario import Sim
 

@@ -11,10 +11,11 @@ from collections import Counter
 from contextlib import suppress
 from typing import Final
 
-from ....client.answers.groups import TxAppend
-from ....client.async_client import AsyncClient
-from ....client.errors import Forbidden, OutcomeUnknown, Refused, Unauthenticated
-from ....client.sync_client import Client
+from cute_logger.client.async_client import AsyncClient
+from cute_logger.client.errors import Forbidden, OutcomeUnknown, Refused, Unauthenticated
+from cute_logger.client.models.groups import TxAppend
+from cute_logger.client.sync_client import Client
+
 from .ledger import EVENTS, Ledger, Reader, values_of
 
 COPIES: Final = "copies"

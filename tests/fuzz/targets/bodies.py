@@ -17,6 +17,7 @@ from cute_logger.node.http.handlers.records import JsonAppend, MsgpackAppend, bu
 from cute_logger.node.requests.names import checked_name
 from cute_logger.node.requests.problems import Problem, describe
 from cute_logger.node.stream_settings import StreamConfigError, parse_stream_config
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.state.commands import (
     AppendBatch,
     Command,
@@ -26,7 +27,6 @@ from cute_logger.replication.state.commands import (
     decode_commands,
     encode_commands,
 )
-from cute_logger.replication.types import Append
 from cute_logger.storage.batches.record import decode_records
 from fuzz.choices import Choices, edited, type_of
 from fuzz.targets.commands import check_snapshot, new_machine

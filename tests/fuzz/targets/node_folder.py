@@ -8,12 +8,12 @@ from functools import cache
 
 from cute_logger.replication.config import Limits, ReplicaConfig
 from cute_logger.replication.engine.recovery import Recovered, recover
-from cute_logger.replication.inspection.dump import Dump, Selection
-from cute_logger.replication.inspection.verification import Verification
 from cute_logger.replication.raft.members import Config, Member, encode_config
 from cute_logger.replication.raft.upstream import COMMAND, MEMBERS
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateStream, encode_commands
+from cute_logger.replication.streams.inspection.dump import Dump, Selection
+from cute_logger.replication.streams.inspection.verification import Verification
 from cute_logger.storage.errors import DamagedBatch, StorageError
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.inspection.stopped_folder import StoppedFolder

@@ -8,8 +8,6 @@ from typing import Any, cast
 
 import msgspec
 
-from cute_logger.replication.peers.links import Inbound, Outbound
-from cute_logger.replication.peers.peers import Peers
 from cute_logger.replication.raft.members import Config, Member, Members
 from cute_logger.replication.raft.messages import (
     FRAME_BYTES_MAX,
@@ -20,6 +18,8 @@ from cute_logger.replication.raft.messages import (
     Refusal,
     encode_frame,
 )
+from cute_logger.replication.transport.links import Inbound, Outbound
+from cute_logger.replication.transport.peers import Peers
 from fuzz.choices import Choices, edited, packed, type_of
 from support.received import receive
 

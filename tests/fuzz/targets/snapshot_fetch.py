@@ -17,10 +17,10 @@ from cute_logger.replication.raft.messages import (
     SnapshotRead,
 )
 from cute_logger.replication.runtime.runtime import Jobs, WorkerThread, check
-from cute_logger.replication.snapshots.catchup import Catchup
-from cute_logger.replication.snapshots.staging import Staging
 from cute_logger.replication.state.commands import CreateStream, encode_commands
 from cute_logger.replication.state.sections import Snapshot
+from cute_logger.replication.streams.snapshots.catchup import Catchup
+from cute_logger.replication.streams.snapshots.staging import Staging
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.segments.names import store_path

@@ -13,13 +13,19 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 
 from cute_logger.client import AsyncClient
-from cute_logger.replication.compaction import compactor, merging
-from cute_logger.replication.compaction.merging import LinkWork, Outcome, PassWork, RunWork, Step
-from cute_logger.replication.compaction.settling import Move
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.state import machine as machine_module
 from cute_logger.replication.state.commands import TrimStream
 from cute_logger.replication.state.kafka import held
+from cute_logger.replication.streams.compaction import compactor, merging
+from cute_logger.replication.streams.compaction.merging import (
+    LinkWork,
+    Outcome,
+    PassWork,
+    RunWork,
+    Step,
+)
+from cute_logger.replication.streams.compaction.settling import Move
 from support.command import cute_here
 from support.data_folders import flip
 

@@ -14,7 +14,7 @@ import pytest
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
 from cute_logger.replication.engine.forced_recovery import force
-from cute_logger.replication.epochs import FirstEpochs
+from cute_logger.replication.model.epochs import FirstEpochs
 from support.command import cute_here
 from support.kafka import kafka, of, one
 

@@ -12,8 +12,9 @@ import pytest
 from cute_logger.node.kafka import replicated_transactions
 from cute_logger.node.kafka.protocol.errors import refusal_of
 from cute_logger.node.kafka.replicated_transactions import ReplicatedTransactions
-from cute_logger.replication.calls.held import HeldTransactions
+from cute_logger.replication.api.held import HeldTransactions
 from cute_logger.replication.errors import DiskFull, Refused, Throttled, TransactionEnded
+from cute_logger.replication.model.types import Append
 from cute_logger.replication.state.commands import (
     EndTransaction,
     HoldBatch,
@@ -21,7 +22,6 @@ from cute_logger.replication.state.commands import (
     RegisterProducer,
     Tick,
 )
-from cute_logger.replication.types import Append
 from support.group_feed import GroupFeed
 
 AGAIN, OUT_OF_ORDER = 7, 45

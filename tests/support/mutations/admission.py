@@ -6,14 +6,14 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.writes import Writes
+from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
 from cute_logger.replication.errors import NoLeader
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state.commands import CreateStream, DeleteStream
 from cute_logger.replication.state.dedupe import KeyTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.stream import Stream
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 SHORT_DISKS = Mode("short disks", {"disk_short": 1}, fault_every_s=1.5, varies=False)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from cute_logger.replication.snapshots import staging as install
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.snapshots import staging as install
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.segments.names import SegmentName
 from cute_logger.storage.segments.store import Store

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.conditions import unreached
-from cute_logger.replication.calls.writes import Writes
+from cute_logger.replication.api.conditions import unreached
+from cute_logger.replication.api.writes import Writes
 from cute_logger.replication.engine import guards
 from cute_logger.replication.engine.guards import Guard, Verdict
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state.commands import Command
 from cute_logger.replication.state.machine import StateMachine
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 CLAIMS = Mode(

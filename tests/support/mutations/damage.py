@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from crc32c import crc32c
 
-from cute_logger.replication.disk.stream_files import StreamFiles
-from cute_logger.replication.repair.scrub import Scrub
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
+from cute_logger.replication.streams.repair.scrub import Scrub
 from cute_logger.storage.batches.batch import Batch, batch_size, parse_batch
 from cute_logger.storage.segments import store
 

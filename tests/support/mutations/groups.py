@@ -7,15 +7,15 @@ from typing import Any
 import msgspec
 import pytest
 
-from cute_logger.replication.calls.reads import Reads
+from cute_logger.replication.api.reads import Reads
 from cute_logger.replication.errors import ConditionFailed, LeaseLost, Refused
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state.commands import AcquireLease, CommitOffset, Transact
 from cute_logger.replication.state.groups import GroupMeta, GroupTable, Lease
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.producers import ProducerTable, TransactionState
 from cute_logger.replication.state.stream import Stream
 from cute_logger.replication.state.transactions import TransactionTable, Trial
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 CONSUMERS = Mode(

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.search.parts import Part
-from cute_logger.replication.search.search import Search
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import CreateIndex
 from cute_logger.replication.state.index_definitions import IndexDefinition
 from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.streams.search.parts import Part
+from cute_logger.replication.streams.search.search import Search
 from cute_logger.storage.indexes.segment_filter import SegmentFilter
 from cute_logger.storage.indexes.value_tree import ValueIndex
 

@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.calls.jobs import Jobs
-from cute_logger.replication.sim.modes import Mode
+from cute_logger.replication.api.jobs import Jobs
 from cute_logger.replication.state.jobs import JobTable, queue
 from cute_logger.replication.state.jobs.queue import JobQueue, OpenJob
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 WORKERS = Mode(

@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cute_logger.replication.disk import stream_files
 from cute_logger.replication.state import recent, sections
 from cute_logger.replication.state.kafka.held import HeldTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.segment_table import Segments
 from cute_logger.replication.state.stream import Stream
+from cute_logger.replication.streams.disk import stream_files
 from support.mutations.registry import mutation
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.disk.stream_files import StreamFiles
 from cute_logger.replication.engine.batcher import Entry as ProposedEntry
 from cute_logger.replication.engine.log_writer import LogWriter
 from cute_logger.replication.errors import NoLeader
@@ -22,16 +21,17 @@ from cute_logger.replication.raft.messages import (
     PreVoteRequest,
 )
 from cute_logger.replication.raft.read_index import ReadGate
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state import sections as snapshot
 from cute_logger.replication.state.commands import AppendBatch, Command
 from cute_logger.replication.state.dedupe import KeyTable
 from cute_logger.replication.state.machine import StateMachine
 from cute_logger.replication.state.producers import ProducerTable
+from cute_logger.replication.streams.disk.stream_files import StreamFiles
 from cute_logger.storage.log.log import LogState
 from cute_logger.storage.wal.frame import WalFrameEncoder
 from cute_logger.storage.wal.segment import WalWriter
 from cute_logger.storage.wal.wal import Wal
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.files import state_of
 from support.mutations.registry import mutation
 

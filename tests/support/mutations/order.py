@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.order import order, places
-from cute_logger.replication.order.merge import Merge
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state import machine
-from cute_logger.replication.state.order.removals import Removals
+from cute_logger.replication.state.global_order.removals import Removals
+from cute_logger.replication.streams.global_order import order, places
+from cute_logger.replication.streams.global_order.merge import Merge
 from cute_logger.storage.compaction.batch_rewriter import BatchRewriter
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 ORDER = Mode(

@@ -6,12 +6,12 @@ from typing import Any
 
 import pytest
 
-from cute_logger.replication.indexes.newest import Newest
-from cute_logger.replication.search.fetched import RecordCache
-from cute_logger.replication.search.query import Query
-from cute_logger.replication.search.search import Search
-from cute_logger.replication.sim.modes import Mode
+from cute_logger.replication.streams.indexes.newest import Newest
+from cute_logger.replication.streams.search.fetched import RecordCache
+from cute_logger.replication.streams.search.query import Query
+from cute_logger.replication.streams.search.search import Search
 from cute_logger.storage.indexes import leapfrog, values
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 DECISIONS = Mode(

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from cute_logger.replication.sim.modes import Mode
-from cute_logger.replication.sim.runner import simulate
+from cute_logger.testing.sim.engine.modes import Mode
+from cute_logger.testing.sim.engine.runner import simulate
 
 FIRST_SEED = 0
 SEEDS = 400

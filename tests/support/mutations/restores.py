@@ -8,10 +8,10 @@ import pytest
 
 from cute_logger.replication.engine import forced_recovery
 from cute_logger.replication.engine.recovery import open_folder
-from cute_logger.replication.sim.modes import Mode
-from cute_logger.replication.sim.world.disk import SimDisk
-from cute_logger.replication.sim.world.node import SimNode
 from cute_logger.replication.state.groups import GroupTable
+from cute_logger.testing.sim.engine.modes import Mode
+from cute_logger.testing.sim.engine.world.disk import SimDisk
+from cute_logger.testing.sim.engine.world.node import SimNode
 from support.mutations.registry import mutation
 
 RESTORED = Mode(

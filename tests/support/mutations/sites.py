@@ -9,14 +9,14 @@ import pytest
 
 from cute_logger.replication.engine import forced_recovery
 from cute_logger.replication.engine.follower_lag import FollowerLag
-from cute_logger.replication.peers import admission
 from cute_logger.replication.raft import fence
 from cute_logger.replication.raft.bootstrap import Bootstrap
 from cute_logger.replication.raft.core import RaftCore
 from cute_logger.replication.raft.members import Members
 from cute_logger.replication.raft.messages import Behind
-from cute_logger.replication.sim.modes import MODES
+from cute_logger.replication.transport import admission
 from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.testing.sim.engine.modes import MODES
 from support.mutations.registry import mutation
 
 SITES = replace(

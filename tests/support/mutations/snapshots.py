@@ -6,17 +6,17 @@ from collections.abc import Mapping, Sequence
 
 import pytest
 
-from cute_logger.replication.disk.checkpoints import Persistence
-from cute_logger.replication.disk.held import Held
 from cute_logger.replication.engine import recovery
-from cute_logger.replication.sim.modes import Mode
-from cute_logger.replication.snapshots import staging as install
-from cute_logger.replication.snapshots.staging import Piece, Staging
 from cute_logger.replication.state.sections import Snapshot
+from cute_logger.replication.streams.disk.checkpoints import Persistence
+from cute_logger.replication.streams.disk.held import Held
+from cute_logger.replication.streams.snapshots import staging as install
+from cute_logger.replication.streams.snapshots.staging import Piece, Staging
 from cute_logger.storage.filesystem import FileSystem
 from cute_logger.storage.folder import checkpoint
 from cute_logger.storage.folder.data_folder import DataFolder
 from cute_logger.storage.segments.store import Store
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.files import state_of
 from support.mutations.registry import mutation
 

@@ -7,8 +7,8 @@ import pytest
 from cute_logger.replication.engine.engine import Engine
 from cute_logger.replication.levels import FIRST_LEVEL
 from cute_logger.replication.raft.core import RaftCore
-from cute_logger.replication.sim.modes import Mode
 from cute_logger.replication.state import sections as snapshot
+from cute_logger.testing.sim.engine.modes import Mode
 from support.mutations.registry import mutation
 
 RESTLESS = Mode(

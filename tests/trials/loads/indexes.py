@@ -14,7 +14,7 @@ from cute_logger.client import AsyncClient, Record, UnknownKey
 from cute_logger.node.cli.local_cluster import NodeProcess
 from cute_logger.replication.config import ReplicaConfig
 from cute_logger.replication.replica import Replica
-from cute_logger.replication.search.terms import Asked
+from cute_logger.replication.streams.search.terms import Asked
 from support.ports import free_ports
 from trials.tools.calls import BATCH_RECORDS, fill, timed
 from trials.tools.processes import MIB, anonymous_mib, cpu_s, rss_mib

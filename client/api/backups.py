@@ -1,0 +1,53 @@
+"""The calls of `cute backup`: a node's checkpoint and the segments that it lists, as stored."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from ..models.groups import Lease
+from ..protocol import wire
+from ..transport.call import Call
+from .base import Calls
+
+CHECKPOINT_S = 300.0
+"""Extra wait for a checkpoint: the node writes a new one, which may take a gigabyte."""
+
+
+class BackupCalls(Calls):
+    """Backup calls that share the connections and the session of another client."""
+
+    def __init__(self, client: Calls) -> None:
+        self._caller = client._caller
+        self._timeout = client._timeout
+
+    async def checkpoint(self) -> bytes:
+        """Return a checkpoint that covers everything acknowledged before this call."""
+        path = wire.path_of("v1", "backup", "checkpoint")
+        call = Call("GET", path, {"consistency": "linearizable"}, wait_s=CHECKPOINT_S)
+        return await self._caller.call(call, self._attempts(None, CHECKPOINT_S), bytes)
+
+    async def segment(
+        self, stream: int, base_offset: int, generation: int, position: int, max_bytes: int
+    ) -> bytes:
+        """Return bytes of a segment. Raises Refused with code `not_found` if it is gone."""
+        query: dict[str, Any] = {"stream": stream, "base_offset": base_offset}
+        query |= {"generation": generation, "position": position, "max_bytes": max_bytes}
+        call = Call("GET", wire.path_of("v1", "backup", "segment"), query)
+        return await self._caller.call(call, self._attempts(None), bytes)
+
+    async def reopen(self, lease: Lease, offset: int, opened: Sequence[int]) -> None:
+        """Commit `offset` and end the lease, leaving the records at the offsets `opened` as
+        unfinished jobs for workers. Raises as `commit_offset` does.
+        """
+        body = wire.json_body({"offset": offset, "lease": lease.number, "open": opened})
+        names = ("groups", lease.group, "streams", lease.stream, "offset")
+        call = Call("PUT", wire.path_of("v1", *names), body=body, writes=True, tells_timeout=True)
+        await self._caller.call(call, self._attempts(None), lambda _: None)
+
+    async def note(self, *, name: str, url: str, index: int, size: int) -> None:
+        """Tell the cluster that a backup was made."""
+        facts = {"name": name, "url": url, "index": index, "bytes": size}
+        body = wire.json_body(facts)
+        call = Call("POST", wire.path_of("v1", "backup"), body=body, writes=True)
+        await self._caller.call(call, self._attempts(None), lambda _: None)

@@ -1,0 +1,129 @@
+"""The base of the classes that `AsyncClient` is made of."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing, suppress
+from operator import itemgetter
+from os import PathLike
+from time import monotonic
+from types import TracebackType
+from typing import Self
+
+from ..arguments import checked_count, checked_timeout, checked_token
+from ..errors import BatchTooLarge, ClusterUnreachable, CuteError, RecordTooLarge, Unavailable
+from ..models.cluster import ClusterInfo, cluster_from
+from ..models.indexes import SearchPage
+from ..models.log import LogPage
+from ..models.streams import Page, stream_info_from
+from ..protocol import wire
+from ..record import Record
+from ..transport.call import Call
+from ..transport.caller import ClusterCaller
+from ..transport.endpoints import Endpoints
+from ..transport.retry import Attempts
+from ..transport.trust import trust_in
+
+DEFAULT_TIMEOUT_S = 30.0
+
+
+class Calls:
+    """A client's connections and session. Each subclass is one part of `AsyncClient`, and works as
+    a client by itself that takes less time to import.
+    """
+
+    def __init__(
+        self,
+        urls: Sequence[str] | str,
+        *,
+        token: str | None = None,
+        ca: str | PathLike[str] | None = None,
+        timeout: float = DEFAULT_TIMEOUT_S,
+    ) -> None:
+        """Take the arguments of `AsyncClient`."""
+        self._timeout = checked_timeout(timeout)
+        """Default time limit of a call, in seconds."""
+        trust = None if ca is None else trust_in(ca)
+        scheme = "http" if trust is None else "https"
+        self._caller = ClusterCaller(Endpoints(urls, scheme), trust, checked_token(token))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close the connections, and end all waiting calls."""
+        await self._caller.close()
+
+    async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
+        """Return members, leader and progress as one node sees them: the leader, if it is known."""
+        call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
+        attempts = self._attempts(timeout)
+        info = await self._caller.call(call, attempts, cluster_from)
+        with suppress(Unavailable, ClusterUnreachable):
+            for _ in self._caller.urls[1:]:
+                if info.fenced_by is None:
+                    break
+                self._caller.leave_node()  # another address may lead to its successor
+                info = await self._caller.call(call, attempts, cluster_from)
+        self._caller.learn(info)
+        return info
+
+    def _attempts(self, timeout: float | None, extra_s: float = 0.0) -> Attempts:
+        """Return the attempts of one call, whose deadline is `timeout` + `extra_s` from now."""
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        return Attempts(monotonic() + seconds + extra_s)
+
+    def _freshness(
+        self, consistency: str = "local", max_lag_ms: int | None = None, after: int | None = None
+    ) -> dict[str, int | str | bytes | None]:
+        """Return the query parameters that say how up to date a node must be to answer a read.
+
+        `after` is a session token, by default this client's own.
+        """
+        for name, value in (("max_lag_ms", max_lag_ms), ("after", after)):
+            if value is not None:
+                checked_count(name, value)
+        return {
+            "consistency": None if consistency == "local" else consistency,
+            "max_lag_ms": max_lag_ms,
+            "after": after,
+        }
+
+    async def _blamed(
+        self, refusal: BatchTooLarge, largest: Iterable[tuple[str, int]]
+    ) -> CuteError:
+        """Return RecordTooLarge if one record exceeds its stream's limit, else `refusal`.
+
+        `largest` has pairs of a stream's name and the size of a record for it, in bytes.
+        """
+        for stream, size in dict(sorted(largest, key=itemgetter(1))).items():
+            call = Call("GET", wire.path_of("v1", "streams", stream))
+            try:
+                info = await self._caller.call(call, self._attempts(None), stream_info_from)
+            except CuteError:
+                return refusal
+            limit = info.config.get("max.message.bytes")
+            if isinstance(limit, int) and size > limit:
+                detail = (
+                    f"a record of {size} bytes: max.message.bytes of stream {stream} is {limit}"
+                )
+                return RecordTooLarge(detail, facts=refusal.facts | {"limit_bytes": limit})
+        return refusal
+
+
+async def each_record(
+    pages: AsyncGenerator[Page | SearchPage | LogPage, None],
+) -> AsyncGenerator[Record, None]:
+    """Yield the records of all pages; closing this generator closes `pages`."""
+    async with aclosing(pages):
+        async for page in pages:
+            for record in page.records:
+                yield record

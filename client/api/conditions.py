@@ -1,0 +1,122 @@
+"""The conditions of an append, in their wire form."""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from ..arguments import checked_count, checked_index, checked_key
+from ..errors import ConditionFailed
+from ..models.conditions import NoMatch, NoMatchAny, Unchanged
+from ..record import utf8
+from .query_items import packed_items
+from .terms import is_mistakable, text_of
+
+
+class Conditions(NamedTuple):
+    """All conditions of one append: the expected offset, and the others as JSON."""
+
+    if_offset: int | None
+    packed: str | None
+    stream_id: str | None = None
+    """The id that the stream must have; `packed` has it too."""
+
+    def without_stream_id(self) -> Conditions:
+        """Return the conditions in the form that nodes before 0.4.0 accept."""
+        if self.stream_id is None:
+            return self
+        shape = json.loads(self.packed or "{}", object_hook=_without_id)
+        return Conditions(self.if_offset, json.dumps(shape) if shape else None)
+
+    @property
+    def settled_by(self) -> int | None:
+        """The `if_offset` for `retry.settled`: a conflict at a larger offset is permanent."""
+        return -1 if self.if_offset is None and self.packed is not None else self.if_offset
+
+    @property
+    def shape(self) -> dict[str, object]:
+        """The field `if` of an append in a transaction; empty if there is no condition."""
+        shape: dict[str, object] = json.loads(self.packed or "{}")
+        return shape if self.if_offset is None else shape | {"offset": self.if_offset}
+
+
+NO_CONDITIONS = Conditions(None, None)
+
+
+def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
+    """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they are about
+    different streams, which cannot all hold.
+    """
+    if if_offset is not None:
+        checked_count("if_offset", if_offset)
+    if only_if is None:
+        if stream_id is None:
+            return Conditions(if_offset, None)
+        alone = {"stream_id": checked_key(stream_id, "stream_id")}
+        return Conditions(if_offset, json.dumps(alone), stream_id)
+    listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
+    if not listed:
+        raise ValueError("only_if: at least one condition is wanted")
+    shaped = [*map(_shape_of, listed)]
+    given = [stream_id, *(each.stream_id for each in listed)]
+    ids = {checked_key(each, "stream_id") for each in given if each is not None}
+    if len(ids) > 1:
+        detail = f"the conditions are about different streams: {', '.join(sorted(ids))}"
+        raise ConditionFailed(detail, facts={"actual": -1})
+    # An id for the whole list would limit its other conditions to one partition.
+    is_common = stream_id is not None or all(each.stream_id is not None for each in listed)
+    stream_id = ids.pop() if ids else None
+    shapes: dict[str, list[object]] = {}
+    for each, (kind, shape) in zip(listed, shaped, strict=True):
+        if each.stream_id is not None and not is_common:
+            shape["stream_id"] = stream_id
+        shapes.setdefault(kind, []).append(shape)
+    # A single condition is sent without a list, the only form that older nodes know.
+    packed: dict[str, object]
+    packed = {kind: of_kind if of_kind[1:] else of_kind[0] for kind, of_kind in shapes.items()}
+    if is_common:
+        packed["stream_id"] = stream_id
+    return Conditions(if_offset, json.dumps(packed), stream_id)
+
+
+def _without_id(shape: dict[str, object]) -> dict[str, object]:
+    return {field: value for field, value in shape.items() if field != "stream_id"}
+
+
+def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
+    if isinstance(condition, Unchanged):
+        key = condition.key
+        if not isinstance(key, bytes | str):
+            raise TypeError(f"key: bytes or str are wanted, not {type(key).__name__}")
+        raw = utf8("key", key) if isinstance(key, str) else key
+        key_b64 = base64.b64encode(raw).decode()
+        return "unchanged", {"key_b64": key_b64, "since": checked_after(condition.since)}
+    if isinstance(condition, NoMatch):
+        if not isinstance(condition.eq, str | int | float):
+            raise TypeError(f"eq: a str or a number is wanted, not {type(condition.eq).__name__}")
+        name, after = checked_index(condition.index), checked_after(condition.after)
+        eq = text_of("eq", condition.eq)
+        if isinstance(eq, bytes):  # it has a surrogate, and only a query's terms can be bytes
+            if eq.strip().startswith(b'"') and eq.strip().endswith(b'"'):
+                raise ValueError(
+                    "eq: a text in quotes cannot contain a surrogate; pass json.dumps(text),"
+                    " or use NoMatch.any"
+                )
+            return "no_match", {"any": packed_items([{name: eq}]), "after": after}
+        shape = {"index": name, "eq": eq, "after": after}
+        return "no_match", shape | ({"type": "text"} if is_mistakable(condition.eq) else {})
+    if isinstance(condition, NoMatchAny):
+        after = checked_after(condition.after)
+        return "no_match", {"any": packed_items(condition.items), "after": after}
+    raise TypeError(f"only_if: Unchanged or NoMatch are wanted, not {type(condition).__name__}")
+
+
+def checked_after(offset: object) -> int:
+    """Return `offset` if it is an offset or -1. Raises TypeError, ValueError."""
+    if not isinstance(offset, int) or isinstance(offset, bool):
+        raise TypeError(f"an offset is wanted, not {type(offset).__name__}")
+    if offset < -1:
+        raise ValueError(f"offset {offset}: -1 or more is wanted")
+    return offset

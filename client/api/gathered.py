@@ -1,0 +1,78 @@
+"""The records of one `read`, collected from as many pages as it takes, and page filters. No I/O."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from ..models.streams import Page
+from ..record import Record
+from .read_options import PAGE_RECORDS, ReadOptions
+
+BYTES_MAX = 64 * 1024 * 1024
+"""Limit of the bytes of keys and values that a read without `limit` collects."""
+
+
+class Gathered:
+    """A read in progress. `next` is the page to ask for, or None once there are enough records."""
+
+    def __init__(self, asked: ReadOptions, *, is_limited: bool) -> None:
+        """`is_limited` tells whether the caller gave a `limit`."""
+        self.records: list[Record] = []
+        self.is_whole = False
+        """True if the range ends with these records."""
+        self.next: ReadOptions | None = replace(asked, limit=min(asked.limit, PAGE_RECORDS))
+        self._asked = asked
+        self._is_limited = is_limited
+        self._size = 0
+
+    def take(self, page: Page) -> None:
+        """Add the records of the page that `next` asked for."""
+        asked = self._asked
+        self.records += page.records
+        self.is_whole = _ends(page, asked)
+        if self.is_whole or self._is_enough(page):
+            self.next = None
+            return
+        self.next = replace(
+            asked,
+            offset=page.next_offset,
+            timestamp=None,
+            stream_id=page.stream_id,
+            limit=min(asked.limit - len(self.records), PAGE_RECORDS),
+            wait_ms=0 if self.records else asked.wait_ms,
+        )
+
+    def _is_enough(self, page: Page) -> bool:
+        if not self.records:
+            return False
+        if len(self.records) >= self._asked.limit or self._asked.max_bytes is not None:
+            return True
+        self._size += sum(len(each.key or b"") + len(each.value or b"") for each in page.records)
+        return not self._is_limited and self._size >= BYTES_MAX
+
+
+def _ends(page: Page, asked: ReadOptions) -> bool:
+    """Tell whether the page reaches the end of the range."""
+    if asked.order == "desc":
+        return page.next_offset <= max(asked.until or 0, page.log_start_offset)
+    end = page.high_watermark if asked.until is None else min(asked.until, page.high_watermark)
+    return page.next_offset >= end
+
+
+def page_of_key(page: Page, options: ReadOptions) -> Page:
+    """Filter a page by key, for an older node that cannot take this key in a request."""
+    found = [record for record in page.records if record.key == options.key_bytes]
+    if len(found) <= options.limit:
+        return replace(page, records=found)
+    last = found[options.limit - 1].offset or 0
+    next_offset = last + 1 if options.order == "asc" else last
+    return replace(page, records=found[: options.limit], next_offset=next_offset)
+
+
+def page_within(page: Page, start: int, stop: int) -> Page:
+    """Return `page` without the records outside [start, stop)."""
+    ends = [record.offset or 0 for record in (*page.records[:1], *page.records[-1:])]
+    if all(start <= offset < stop for offset in ends):
+        return page
+    kept = [record for record in page.records if start <= (record.offset or 0) < stop]
+    return replace(page, records=kept)

@@ -1,0 +1,354 @@
+"""The calls for consumer groups, leases and transactions."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
+from functools import cached_property
+from typing import Any, TypeVar
+
+from ..arguments import (
+    checked_choice,
+    checked_count,
+    checked_group,
+    checked_items,
+    checked_key,
+    checked_member,
+    checked_position,
+    checked_stream,
+)
+from ..errors import BatchTooLarge, CuteError, InvalidRequest, LeaseLost, Refused, UnknownGroup
+from ..models.groups import (
+    CommitReceipt,
+    GroupInfo,
+    Lease,
+    TxAppend,
+    TxCommit,
+    TxJob,
+    TxReceipt,
+    commit_receipt_from,
+    group_from,
+    groups_from,
+    lease_from,
+    position_from,
+    tx_receipt_from,
+)
+from ..protocol import wire
+from ..record import records_of
+from ..transport.call import Call
+from ..transport.retry import settled
+from .conditions import Conditions, conditions_of
+from .terms import TermCalls
+
+LEASE_TTL_MS = 30_000
+
+T = TypeVar("T")
+
+LIST_S = 10.0
+"""Extra wait for the list of all groups: there may be a hundred thousand."""
+
+
+class GroupCalls(TermCalls):
+    """The part of `AsyncClient` for consumer groups and transactions."""
+
+    @cached_property
+    def member(self) -> str:
+        """This client's default name as a lease holder; random, so that no two clients share it."""
+        return secrets.token_hex(8)
+
+    # --- offsets
+
+    async def commit_offset(
+        self,
+        group: str,
+        stream: str,
+        offset: int,
+        *,
+        lease: Lease | int | None = None,
+        stream_id: str | None = None,
+        metadata: str = "",
+        timeout: float | None = None,
+    ) -> CommitReceipt:
+        """Record that `group` has processed all records below `offset`. Idempotent.
+
+        Under a `lease`, a delayed copy of an older commit cannot undo this one. Without one,
+        `stream_id` guards against a later stream of the same name. Raises LeaseLost if another
+        member holds the lease, whether or not one is passed; ConditionFailed for moving backwards
+        under a lease; BeyondHighWatermark; UnknownStream, also if the stream's id is not
+        `stream_id`. `metadata` is a text to keep with the offset; leases return it.
+        """
+        body: dict[str, object] = {"offset": checked_count("offset", offset)}
+        number = _lease_number(lease)
+        if number is not None:
+            body["lease"] = number
+        if stream_id is not None:
+            body["stream_id"] = checked_key(stream_id, "stream_id")
+        if metadata:
+            body["metadata"] = metadata
+        path = _path_of(group, stream, "offset")
+        receipt = await self._change(
+            "PUT", path, body, commit_receipt_from, timeout, _cluster_of(lease)
+        )
+        self._caller.session.see(receipt.index)
+        return receipt
+
+    async def committed_offset(
+        self,
+        group: str,
+        stream: str,
+        *,
+        consistency: str = "linearizable",
+        timeout: float | None = None,
+    ) -> int | None:
+        """Return `group`'s committed offset, or None if it has none. Raises UnknownStream."""
+        checked_choice("consistency", consistency, ("local", "linearizable"))
+        call = Call(
+            "GET",
+            _path_of(group, stream, "offset"),
+            query=self._freshness(consistency),
+        )
+        try:
+            found = await self._caller.call(call, self._attempts(timeout), position_from)
+        except UnknownGroup:
+            return None
+        return found.offset
+
+    # --- leases
+
+    async def lease(
+        self,
+        group: str,
+        stream: str,
+        *,
+        member: str | None = None,
+        ttl_ms: int = LEASE_TTL_MS,
+        hold_ms: int = 0,
+        timeout: float | None = None,
+    ) -> Lease:
+        """Take or renew the exclusive right to commit `group`'s offset in `stream`, for `ttl_ms`.
+
+        `member` names the holder, by default this client; no two processes may share a name. With
+        `hold_ms` (60,000 at most) the node delays its answer that long, and ends the lease at once
+        if this process dies meanwhile. Raises LeaseLost while another member holds the lease
+        (`facts` says for how long).
+        """
+        body = {
+            "member": self.member if member is None else checked_member(member),
+            "ttl_ms": checked_count("ttl_ms", ttl_ms, least=1),
+        }
+        path = _path_of(group, stream, "lease")
+        hold_ms = checked_count("hold_ms", hold_ms)
+        lease = await self._change("POST", path, body, lease_from, timeout, hold_ms=hold_ms)
+        self._caller.session.see(lease.index)
+        return replace(lease, cluster=self._caller.session.cluster)
+
+    async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
+        """End a lease now; fine if it has ended. Raises LeaseLost if another member holds it."""
+        if not isinstance(lease, Lease):
+            raise TypeError(f"lease: a Lease is wanted, not {type(lease).__name__}")
+        path = _path_of(lease.group, lease.stream, "lease")
+        body: dict[str, object] = {"lease": lease.number}
+        await self._change("DELETE", path, body, lambda body: None, timeout, lease.cluster)
+
+    # --- groups
+
+    async def groups(self, *, timeout: float | None = None) -> list[GroupInfo]:
+        """Return all groups with their offsets, lags and leases."""
+        call = Call("GET", wire.path_of("v1", "groups"), query=self._freshness(), wait_s=LIST_S)
+        return await self._caller.call(call, self._attempts(timeout), groups_from)
+
+    async def group(self, name: str, *, timeout: float | None = None) -> GroupInfo:
+        """Return a group with its offsets, lags and leases. Raises UnknownGroup."""
+        path = wire.path_of("v1", "groups", checked_group(name))
+        call = Call("GET", path, query=self._freshness())
+        return await self._caller.call(call, self._attempts(timeout), group_from)
+
+    async def delete_group(self, name: str, *, timeout: float | None = None) -> None:
+        """Delete a group and its offsets. Raises UnknownGroup; LeaseLost while it has a lease."""
+        attempts = self._attempts(timeout)
+        path = wire.path_of("v1", "groups", checked_group(name))
+        call = Call("DELETE", path, writes=True, tells_timeout=True)
+        try:
+            await self._caller.call(call, attempts, lambda body: None)
+        except UnknownGroup:
+            # The retry of a deletion that was carried out finds nothing.
+            if not attempts.unanswered:
+                raise
+
+    # --- transactions
+
+    async def transact(
+        self,
+        appends: Sequence[TxAppend] = (),
+        commits: Sequence[TxCommit] = (),
+        *,
+        jobs: Sequence[TxJob] = (),
+        idempotency_key: str | None = None,
+        timeout: float | None = None,
+    ) -> TxReceipt:
+        """Carry out appends, offset commits and job completions atomically, exactly once.
+
+        `idempotency_key` is random by default; with your own, repeats by other processes get the
+        first receipts too. Raises ConditionFailed, LeaseLost, UnknownStream, BeyondHighWatermark,
+        IdempotencyConflict and others. The error names the part that failed: `facts["part"]` is
+        `appends`, `commits` or `jobs`, and `facts["part_index"]` its position in that list.
+        """
+        key = secrets.token_hex(16) if idempotency_key is None else checked_key(idempotency_key)
+        appends = checked_items("appends", appends, TxAppend)
+        commits = checked_items("commits", commits, TxCommit)
+        jobs = checked_items("jobs", jobs, TxJob)
+        if not (appends or commits or jobs):
+            raise ValueError("a transaction has at least one append, commit or job")
+        appends = [
+            append
+            if append.only_if is None
+            else replace(append, only_if=await self._worded(append.stream, append.only_if, timeout))
+            for append in appends
+        ]
+        conditions = [
+            conditions_of(each.if_offset, each.only_if, each.stream_id) for each in appends
+        ]
+        attempts = self._attempts(timeout)
+        attempts.cluster = _cluster_of(*(commit.lease for commit in commits))
+
+        async def send(conditions: Iterable[Conditions]) -> TxReceipt:
+            call = Call(
+                "POST",
+                wire.path_of("v1", "tx"),
+                headers={wire.IDEMPOTENCY_KEY_HEADER: key},
+                body=wire.pack_transaction(
+                    [*map(_packed, appends, conditions)],
+                    [_shape_of(commit) for commit in commits],
+                    [_shape_of_job(job) for job in jobs],
+                ),
+                content_type=wire.MSGPACK,
+                writes=True,
+                tells_timeout=True,
+            )
+            return await self._caller.call(call, attempts, tx_receipt_from)
+
+        try:
+            try:
+                receipt = await send(conditions)
+            except InvalidRequest as refusal:
+                ids = [(a.stream, c.stream_id) for a, c in zip(appends, conditions, strict=True)]
+                await self._check_stream_ids(refusal, ids, attempts, is_transaction=True)
+                receipt = await send(each.without_stream_id() for each in conditions)
+        except BatchTooLarge as refusal:
+            largest = [(append.stream, _largest(append)) for append in appends]
+            raise await self._blamed(refusal, largest) from None
+        except Refused as refusal:
+            unanswered = attempts.unanswered
+            raise _settled(refusal, appends, commits, unanswered=unanswered) from None
+        self._caller.session.see(receipt.index)
+        return receipt
+
+    async def _change(
+        self,
+        method: str,
+        path: str,
+        body: dict[str, object],
+        decode: Callable[[Any], T],
+        timeout: float | None,
+        cluster: str | None = None,
+        *,
+        hold_ms: int = 0,
+    ) -> T:
+        """Make an idempotent write; if `cluster` is given, only that cluster may carry it out."""
+        attempts = self._attempts(timeout, hold_ms / 1000)
+        attempts.cluster = cluster
+        call = Call(
+            method,
+            path,
+            {"hold_ms": hold_ms or None},
+            body=wire.json_body(body),
+            wait_s=hold_ms / 1000,
+            writes=True,
+            tells_timeout=True,
+        )
+        try:
+            return await self._caller.call(call, attempts, decode)
+        except Refused as refusal:
+            raise settled(refusal, unanswered=attempts.unanswered) from None
+
+
+def _path_of(group: str, stream: str, what: str) -> str:
+    return wire.path_of(
+        "v1", "groups", checked_group(group), "streams", checked_position(stream), what
+    )
+
+
+def _lease_number(lease: Lease | int | None) -> int | None:
+    if lease is None:
+        return None
+    return lease.number if isinstance(lease, Lease) else checked_count("lease", lease)
+
+
+def _cluster_of(*leases: Lease | int | None) -> str | None:
+    """Return the cluster that granted the leases."""
+    return next((lease.cluster for lease in leases if isinstance(lease, Lease)), None)
+
+
+def _packed(append: TxAppend, conditions: Conditions) -> bytes:
+    records = [wire.pack_record(record) for record in records_of(append.records)]
+    stream = checked_stream(append.stream)
+    return wire.pack_append(records, stream=stream, conditions=conditions.shape)
+
+
+def _largest(append: TxAppend) -> int:
+    """Return the size of the largest record, key and value together, in bytes."""
+    records = records_of(append.records)
+    return max(len(record.key or b"") + len(record.value or b"") for record in records)
+
+
+def _shape_of(commit: TxCommit) -> dict[str, object]:
+    shape: dict[str, object] = {
+        "group": checked_group(commit.group),
+        "stream": checked_position(commit.stream),
+        "offset": checked_count("offset", commit.offset),
+    }
+    number = _lease_number(commit.lease)
+    if commit.stream_id is not None:
+        shape["stream_id"] = checked_key(commit.stream_id, "stream_id")
+    if commit.metadata:
+        shape["metadata"] = commit.metadata
+    return shape if number is None else shape | {"lease": number}
+
+
+def _shape_of_job(job: TxJob) -> dict[str, object]:
+    return {
+        "group": checked_group(job.group),
+        "stream": checked_stream(job.stream),
+        "lease": checked_count("lease", job.lease),
+        "offsets": [checked_count("offset", job.offset)],
+    }
+
+
+def _settled(
+    refusal: Refused,
+    appends: Sequence[TxAppend],
+    commits: Sequence[TxCommit],
+    *,
+    unanswered: bool,
+) -> CuteError:
+    """Return the error to raise for a refused transaction that may have an `unanswered` attempt.
+
+    Had that attempt been carried out, the idempotency key would have returned its receipts. It may
+    still be carried out later, unless the cause of the refusal is permanent.
+    """
+    if refusal.facts.get("part") == "jobs":
+        return refusal  # a lost job never comes back under the same lease
+    at = refusal.facts.get("part_index")
+    parts: Sequence[TxAppend | TxCommit] = appends
+    if refusal.facts.get("part") == "commits":
+        parts = commits
+    part = parts[at] if isinstance(at, int) and 0 <= at < len(parts) else None
+    if isinstance(part, TxCommit):
+        if isinstance(refusal, LeaseLost) and part.lease is not None:
+            return refusal
+        return settled(refusal, unanswered=unanswered, if_offset=part.offset)
+    settled_by = None
+    if part is not None:
+        settled_by = conditions_of(part.if_offset, part.only_if, part.stream_id).settled_by
+    return settled(refusal, unanswered=unanswered, if_offset=settled_by)

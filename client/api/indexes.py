@@ -1,0 +1,254 @@
+"""The calls that define and search secondary indexes."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from typing import Any
+
+from ...common.moments import moment_ms, parse_place
+from ..arguments import checked_choice, checked_count, checked_index, checked_stream
+from ..errors import InvalidRequest, UnknownIndex
+from ..models.conditions import NoMatch, QueryItem
+from ..models.indexes import (
+    IndexInfo,
+    QueryResult,
+    SearchPage,
+    index_from,
+    indexes_from,
+    search_page_from,
+)
+from ..protocol import wire
+from ..record import Record
+from ..signatures import takes_as
+from ..transport.call import Call
+from .base import each_record
+from .conditions import checked_after
+from .query_items import packed_items
+from .read_options import CONSISTENCIES, ORDERS
+from .terms import Term, TermCalls, index_path, text_of
+
+KINDS = ("btree", "bloom")
+_PAGE_RECORDS = 10_000
+"""Most records of a page that a node gives."""
+
+
+class IndexCalls(TermCalls):
+    """The part of `AsyncClient` for secondary indexes."""
+
+    async def create_index(
+        self,
+        stream: str,
+        name: str,
+        on: str,
+        *,
+        kind: str = "btree",
+        replace: bool = False,
+        timeout: float | None = None,
+    ) -> IndexInfo:
+        """Create a secondary index on `key`, `header:NAME` or `value:/json/pointer`.
+
+        `header:NAME[]` and `value:/tags/*` index every element of a JSON array.
+
+        Succeeds if the same index exists. Appends continue while it is built, and searches are
+        right from the start. An index of this name with another definition is rebuilt only with
+        `replace`, since conditions may rely on it; without, InvalidRequest is raised. Raises
+        UnknownStream.
+        """
+        checked_choice("kind", kind, KINDS)
+        body = wire.json_body({"kind": kind, "on": on})
+        call = Call("PUT", index_path(stream, name), body=body, writes=True, tells_timeout=True)
+        if replace:
+            told = dataclasses.replace(call, query={"replace": 1})
+            try:
+                return await self._caller.call(told, self._attempts(timeout), index_from)
+            except InvalidRequest as refusal:
+                if refusal.facts.get("field") != "replace":
+                    raise
+                # An older node does not know the parameter, and always replaces.
+        return await self._caller.call(call, self._attempts(timeout), index_from)
+
+    async def drop_index(self, stream: str, name: str, *, timeout: float | None = None) -> None:
+        """Remove a secondary index; the records stay. Raises UnknownStream, UnknownIndex."""
+        attempts = self._attempts(timeout)
+        call = Call("DELETE", index_path(stream, name), writes=True, tells_timeout=True)
+        try:
+            await self._caller.call(call, attempts, lambda body: None)
+        except UnknownIndex:
+            # The retry of a removal that was carried out finds nothing.
+            if not attempts.unanswered:
+                raise
+
+    async def index(self, stream: str, name: str, *, timeout: float | None = None) -> IndexInfo:
+        """Return a secondary index with its build progress. Raises UnknownStream, UnknownIndex."""
+        call = Call("GET", index_path(stream, name), query=self._freshness())
+        return await self._caller.call(call, self._attempts(timeout), index_from)
+
+    async def indexes(self, stream: str, *, timeout: float | None = None) -> list[IndexInfo]:
+        """Return all secondary indexes of a stream. Raises UnknownStream."""
+        path = wire.path_of("v1", "streams", checked_stream(stream), "indexes")
+        call = Call("GET", path, query=self._freshness())
+        return await self._caller.call(call, self._attempts(timeout), indexes_from)
+
+    async def search_pages(
+        self,
+        stream: str,
+        index: str,
+        *,
+        eq: Term | None = None,
+        ge: Term | None = None,
+        lt: Term | None = None,
+        prefix: bytes | str | None = None,
+        order: str = "asc",
+        limit: int = 500,
+        cursor: str | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        after: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncGenerator[SearchPage, None]:
+        """Yield all pages of a search; the arguments are as in `search_page`."""
+        checked_choice("consistency", consistency, CONSISTENCIES)
+        checked_choice("order", order, ORDERS)
+        query: dict[str, int | str | bytes | None] = {
+            "index": checked_index(index),
+            "prefix": text_of("prefix", prefix),
+            "order": None if order == "asc" else order,
+            "limit": checked_count("limit", limit, least=1),
+        }
+        query |= await self._terms(stream, index, {"eq": eq, "ge": ge, "lt": lt}, timeout)
+        query |= self._freshness(consistency, max_lag_ms, after)
+        path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+        while True:
+            call = Call("GET", path, query=query | {"cursor": cursor})
+            page = await self._caller.call(call, self._attempts(timeout), search_page_from)
+            self._caller.session.see(page.index)
+            yield page
+            cursor = page.cursor
+            if cursor is None:
+                return
+
+    @takes_as(search_pages)
+    async def search_page(self, *args: Any, **terms: Any) -> SearchPage:
+        """Return a page of records whose indexed value is `eq`, in `[ge, lt)`, or has `prefix`.
+
+        A str matches text and an int a number: "4711" does not find the JSON number 4711, nor the
+        reverse. With `eq` records come by offset, oldest first or, with `order` "desc", newest
+        first; otherwise by value. A page may be short, even empty, and still have a cursor. A bloom
+        index takes only `eq`.
+
+        On a `value:` index a str that is a JSON string, such as '"ann"', loses its quotes:
+        `json.dumps(text)` is exact there for any text.
+
+        Raises UnknownStream, UnknownIndex, InvalidRequest; Unavailable if the secondary index is
+        still being built and the order asked for would need a scan of too many records.
+        """
+        async with aclosing(self.search_pages(*args, **terms)) as pages:
+            return await anext(pages)
+
+    @takes_as(search_pages)
+    def search(self, *args: Any, **terms: Any) -> AsyncGenerator[Record, None]:
+        """Yield all records that a search finds, fetching `limit` of them per request.
+
+        The arguments are as in `search_page`.
+        """
+        return each_record(self.search_pages(*args, **terms))
+
+    async def query_pages(
+        self,
+        stream: str,
+        *items: QueryItem | Sequence[QueryItem],
+        after: int | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
+        order: str = "asc",
+        limit: int = 500,
+        cursor: str | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        session_token: int | None = None,
+        timeout: float | None = None,
+    ) -> AsyncGenerator[SearchPage, None]:
+        """Yield the records of `query` as pages of up to `limit`, all with one `high_watermark`.
+
+        A page may be short, even empty. Its `cursor` resumes the same query, at any node.
+        """
+        checked_choice("consistency", consistency, CONSISTENCIES)
+        checked_choice("order", order, ORDERS)
+        body: dict[str, object] = {
+            "any": packed_items(items),
+            "after": None if after is None else checked_after(after),
+            "order": order,
+            "limit": checked_count("limit", limit, least=1),
+        }
+        for name, time in (("from_time", from_time), ("to_time", to_time)):
+            if time is not None:
+                body[name] = moment_ms(name, time, parse_place)
+        query = self._freshness(consistency, max_lag_ms, session_token)
+        path = wire.path_of("v1", "streams", checked_stream(stream), "search")
+        while True:
+            call = Call("POST", path, query=query, body=wire.json_body(body | {"cursor": cursor}))
+            page = await self._caller.call(call, self._attempts(timeout), search_page_from)
+            self._caller.session.see(page.index)
+            yield page
+            cursor = page.cursor
+            if cursor is None:
+                return
+
+    async def query(
+        self,
+        stream: str,
+        *items: QueryItem | Sequence[QueryItem],
+        after: int | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
+        order: str = "asc",
+        limit: int | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        session_token: int | None = None,
+        timeout: float | None = None,
+    ) -> QueryResult:
+        """Return the records that match any of the items at one moment: all, or the first `limit`.
+
+        Items are as in `NoMatch.any`, and the result's `condition` holds until another record
+        matches. `after` is an offset; `[from_time, to_time)` bounds the records' timestamps.
+        Records come by offset, with `order` "desc" the newest first. `session_token` is what other
+        reads call `after`. For more records than memory holds, use `query_pages`.
+
+        On a topic with partitions, the query and its `condition` cover one partition, even if the
+        result is empty. `NoMatch.any(*items)` in an append to the topic's own name covers all.
+
+        Raises UnknownStream, UnknownIndex, InvalidRequest; OffsetTrimmed if records after `after`
+        are gone.
+        """
+        pages = self.query_pages(
+            stream,
+            *items,
+            after=after,
+            from_time=from_time,
+            to_time=to_time,
+            order=order,
+            limit=_PAGE_RECORDS if limit is None else min(limit, _PAGE_RECORDS),
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            session_token=session_token,
+            timeout=timeout,
+        )
+        records: list[Record] = []
+        stream_id = None
+        async with aclosing(pages):
+            async for page in pages:
+                stream_id = stream_id or page.stream_id  # a restore between pages fails it too
+                records += page.records
+                if limit is not None and len(records) >= limit:
+                    break
+        is_cut = limit is not None and (len(records) > limit or page.cursor is not None)
+        records = records[:limit]
+        # The newer matches that `limit` left out are unknown to the caller.
+        seen = records[-1].offset if is_cut and order == "asc" else page.high_watermark - 1
+        assert seen is not None
+        condition = NoMatch.any(*items, after=seen, stream_id=stream_id)
+        return QueryResult(records, page.high_watermark, condition)

@@ -1,0 +1,144 @@
+"""The options of a read, checked before it is sent."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from datetime import datetime
+from time import time
+
+from ...common.moments import is_recent, is_time_not_offset, moment_ms, parse_place
+from ..arguments import checked_choice, checked_count, checked_key, checked_offset
+from ..models.streams import Page
+from ..record import utf8
+
+CONSISTENCIES = ("local", "bounded", "linearizable")
+ORDERS = ("asc", "desc")
+PAGE_RECORDS = 5000
+
+_log = logging.getLogger("cute_logger.client.calls.read_options")  # the released name
+_told: set[str] = set()
+"""Warnings about times in the place of offsets that have been logged."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadOptions:
+    """The arguments of `read_page`. Raises TypeError or ValueError that names the option."""
+
+    offset: int | None = None
+    limit: int = 500
+    max_bytes: int | None = None
+    timestamp: int | str | datetime | None = None
+    until: int | None = None
+    until_ms: int | None = None
+    """Upper end of the range as a time, in both orders. Nodes need it as an offset: `ending_at`."""
+    key: bytes | str | None = None
+    wait_ms: int = 0
+    consistency: str = "local"
+    max_lag_ms: int | None = None
+    after: int | None = None
+    order: str = "asc"
+    stream_id: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.offset is not None:
+            checked_offset("offset", self.offset)
+        checked_count("limit", self.limit, least=1)
+        checked_count("wait_ms", self.wait_ms)
+        for name in ("max_bytes", "until", "max_lag_ms", "after"):
+            value = getattr(self, name)
+            if value is not None:
+                checked_count(name, value)
+        if self.timestamp is not None:
+            timestamp = moment_ms("timestamp", self.timestamp, parse_place)
+            checked_count("timestamp", timestamp)
+        if self.offset is not None and self.timestamp is not None and self.order == "asc":
+            raise ValueError("offset and timestamp exclude each other")
+        if self.offset is not None and self.until_ms is not None and self.order == "desc":
+            raise ValueError('with order="desc", offset and a time as until exclude each other')
+        if self.key is not None and not isinstance(self.key, bytes | str):
+            raise TypeError(f"key: bytes or str is wanted, not {type(self.key).__name__}")
+        if self.stream_id is not None:
+            checked_key(self.stream_id, "stream_id")
+        checked_choice("consistency", self.consistency, CONSISTENCIES)
+        checked_choice("order", self.order, ORDERS)
+
+    def ending_at(self, end: int, page: Page) -> ReadOptions:
+        """Return the options with the offset `end`, which `page` showed, in place of `until_ms`."""
+        options = replace(self, until_ms=None, stream_id=page.stream_id)
+        if self.order == "desc":
+            return replace(options, offset=end)
+        is_after_wait = (self.until_ms or 0) > 1000 * time() + self.wait_ms
+        if self.wait_ms and is_after_wait and not page.records:
+            return options  # what arrives during the wait is still in time
+        return replace(options, until=end)
+
+    @property
+    def key_bytes(self) -> bytes | None:
+        return utf8("key", self.key) if isinstance(self.key, str) else self.key
+
+    @property
+    def fits_address(self) -> bool:
+        """True if the key may go in the URL, where older nodes take it for UTF-8 text."""
+        try:
+            (self.key_bytes or b"").decode()
+        except UnicodeDecodeError:
+            return False
+        return True
+
+    @property
+    def takes_batches(self) -> bool:
+        """True if stored batches can answer the read without the node unpacking them."""
+        return self.key is None and self.order == "asc"
+
+    def query(self) -> Mapping[str, int | str | bytes | None]:
+        """Return the parameters that differ from the defaults of the API, as a `Call` has them."""
+        timestamp = self.timestamp
+        return {
+            "offset": self.offset,
+            "timestamp": None
+            if timestamp is None
+            else moment_ms("timestamp", timestamp, parse_place),
+            "limit": self.limit,
+            "max_bytes": self.max_bytes,
+            "until": self.until,
+            "key": self.key,
+            "wait_ms": self.wait_ms or None,
+            "consistency": None if self.consistency == "local" else self.consistency,
+            "max_lag_ms": self.max_lag_ms,
+            "after": self.after,
+            "order": None if self.order == "asc" else self.order,
+        }
+
+
+def end_of(name: str, end: object, start: object) -> tuple[int | None, int | None]:
+    """Return the end of a range as an offset, or else as a time in ms; the other one is None.
+
+    Raises TypeError, ValueError.
+    """
+    if end is None:
+        return None, None
+    if isinstance(end, str) and end.strip().isdigit() and len(end.strip()) <= 12:
+        raise TypeError(f"{name}: an offset is an int, and {end!r} is no time")
+    if isinstance(end, str | datetime):
+        return None, checked_count(name, moment_ms(name, end, parse_place))
+    if not isinstance(end, int) or isinstance(end, bool):
+        wanted = "an offset as int, or a time as datetime or str is wanted"
+        raise TypeError(f"{name}: {wanted}, not {type(end).__name__}")
+    if is_time_not_offset(end, start if isinstance(start, int) else None):
+        _tell(f"{name}=%d is taken for a time in ms, though an int is an offset there", end)
+        return None, end
+    return checked_count(name, end), None
+
+
+def tell_of_seconds(until: int | None, high_watermark: int) -> None:
+    """Warn if the offset `until` is far beyond the stream's end, and a recent time in seconds."""
+    if until is not None and until > max(10**9, 2 * high_watermark) and is_recent(1000 * until):
+        _tell("%d is taken for an offset beyond the end, though it looks like seconds", until)
+
+
+def _tell(warning: str, number: int) -> None:
+    if warning not in _told:
+        _told.add(warning)
+        _log.warning(f"{warning}: give a time as a datetime or a text", number)

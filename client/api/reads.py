@@ -1,0 +1,388 @@
+"""The calls that read records by offset, time or key."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from math import ceil
+from time import monotonic
+from typing import Any
+
+from ...common.moments import moment_ms, parse_place
+from ..arguments import (
+    checked_choice,
+    checked_count,
+    checked_offset,
+    checked_stream,
+    checked_timeout,
+)
+from ..errors import BeyondHighWatermark, OffsetTrimmed, Refused, Unavailable, UnknownKey
+from ..models.streams import Page, page_from
+from ..protocol import wire
+from ..record import Record
+from ..signatures import takes_as
+from ..transport.call import Call
+from .base import Calls, each_record
+from .gathered import Gathered, page_of_key, page_within
+from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, tell_of_seconds
+
+_log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
+
+PAGE_BYTES = 4 * 1024 * 1024
+BATCHES_FROM_RECORDS = 500
+"""Smallest `limit` that asks for whole stored batches; fewer records are cheaper one by one."""
+_TOLD_MAX = 100
+_told: set[str] = set()
+"""Streams for which the warning about a truncated read has been logged."""
+
+
+class ReadCalls(Calls):
+    """The part of `AsyncClient` that reads."""
+
+    async def read_page(
+        self,
+        stream: str,
+        offset: int | None = None,
+        *,
+        limit: int = 500,
+        max_bytes: int | None = None,
+        timestamp: int | str | datetime | None = None,
+        until: int | str | datetime | None = None,
+        key: bytes | str | None = None,
+        wait_ms: int = 0,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        after: int | None = None,
+        order: str = "asc",
+        stream_id: str | None = None,
+        timeout: float | None = None,
+    ) -> Page:
+        """Return one page of records, with the offset of the next page and the stream's bounds.
+
+        `offset` is the first offset: None for the oldest kept record, negative to count from the
+        end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
+        datetime with a time zone, or a text such as "-10m" or "2026-01-31T12:00Z". `until` is
+        exclusive. `order` "desc" returns the newest first: the records of [until, offset), or those
+        from `timestamp` on. A datetime or text as `until` is the upper end in both orders: the
+        range ends before the first record at or after that time. `max_bytes` limits what the node
+        scans, 1 MiB by default. `wait_ms` waits for a first record.
+
+        `consistency` is "local", "bounded" (with `max_lag_ms`) or "linearizable". `after` is a Raft
+        index that the node must have applied, by default this client's `session_token`.
+        `stream_id`, from an earlier page or receipt, guards against a later stream of the same
+        name.
+
+        Raises OffsetTrimmed, BeyondHighWatermark, UnknownStream, Unavailable; SessionLost if the
+        log never reached `after`.
+        """
+        until, until_ms = end_of("until", until, offset)
+        options = ReadOptions(
+            offset=offset,
+            limit=limit,
+            max_bytes=max_bytes,
+            timestamp=timestamp,
+            until=until,
+            until_ms=until_ms,
+            key=key,
+            wait_ms=wait_ms,
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            after=after,
+            order=order,
+            stream_id=stream_id,
+        )
+        options = await self._by_offsets(stream, options, timeout)
+        return await self._page(stream, options, timeout, is_exact=True)
+
+    @takes_as(read_page)
+    async def read(
+        self,
+        stream: str,
+        offset: int | None = None,
+        *,
+        timeout: float | None = None,
+        **options: Any,
+    ) -> list[Record]:
+        """Return `limit` records, or fewer if the range ends first; an empty list if it has none.
+
+        Without `limit` it returns the first 500, of 64 MiB at most, and logs a warning, once for
+        each stream, if there may be more; `read_iter` yields them all. With `max_bytes` it returns
+        the records that a node finds in that many bytes, at least one. The other options are as in
+        `read_page`. Raises Unavailable if `timeout` is too short for that many records.
+        """
+        is_limited = "limit" in options
+        until, until_ms = end_of("until", options.pop("until", None), offset)
+        asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
+        gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
+        if not (is_limited or gathered.is_whole):
+            _tell_of_more(stream, len(gathered.records))
+        return gathered.records
+
+    async def _gather(
+        self, stream: str, asked: ReadOptions, timeout: float | None, *, is_limited: bool
+    ) -> Gathered:
+        """Read page after page until there are enough records."""
+        seconds = self._timeout if timeout is None else checked_timeout(timeout)
+        waits_until = monotonic() + asked.wait_ms / 1000
+        asked = await self._by_offsets(stream, asked, timeout)
+        gathered = Gathered(asked, is_limited=is_limited)
+        while (wanted := gathered.next) is not None:
+            wait_s = waits_until - monotonic()
+            left_s = seconds + min(0, wait_s)
+            if left_s <= 0:
+                raise Unavailable(
+                    f"{len(gathered.records)} records were found up to offset {wanted.offset} when"
+                    f" {seconds:g} s were over: give a longer timeout, or take read_iter()"
+                )
+            if wanted.wait_ms:
+                wanted = replace(wanted, wait_ms=max(0, ceil(1000 * wait_s)))
+            try:
+                # Even the last page gets a second, so that it is not requested in vain.
+                page = await self._page(
+                    stream, wanted, max(left_s, min(seconds, 1.0)), is_exact=True
+                )
+            except OffsetTrimmed:
+                if wanted.offset == asked.offset:
+                    raise
+                if asked.order == "desc":
+                    gathered.is_whole = True
+                    return gathered
+                gathered = Gathered(asked, is_limited=is_limited)  # restart at the new log start
+            else:
+                gathered.take(page)
+        return gathered
+
+    def read_pages(
+        self,
+        stream: str,
+        start: int | None = None,
+        stop: int | str | datetime | None = None,
+        *,
+        page_records: int = PAGE_RECORDS,
+        page_bytes: int = PAGE_BYTES,
+        timestamp: int | str | datetime | None = None,
+        key: bytes | str | None = None,
+        consistency: str = "local",
+        order: str = "asc",
+        timeout: float | None = None,
+    ) -> AsyncGenerator[Page, None]:
+        """Yield the pages of `[start, stop)`, of about `page_records` each.
+
+        `stop` is an offset, or a time as a datetime or text; it defaults to the high watermark at
+        the time of the first page. With `order` "desc" the newest records come first. The other
+        options are as in `read_page`. Raises UnknownStream if the stream is deleted meanwhile, also
+        if another one takes its name.
+        """
+        if start is not None:
+            checked_offset("start", start)
+        stop, until_ms = end_of("stop", stop, start)
+        options = ReadOptions(
+            until_ms=until_ms,
+            limit=page_records,
+            max_bytes=page_bytes,
+            timestamp=timestamp,
+            key=key,
+            consistency=consistency,
+            order=order,
+        )
+        pages = self._pages_up if order == "asc" else self._pages_down
+        return pages(stream, start, stop, options, timeout)
+
+    @takes_as(read_pages)
+    def read_iter(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
+        """Yield the records of `[start, stop)`; the options are as in `read_pages`."""
+        return each_record(self.read_pages(*args, **options))
+
+    async def get(
+        self,
+        stream: str,
+        key: bytes | str,
+        *,
+        as_of: int | None = None,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        after: int | None = None,
+        timeout: float | None = None,
+    ) -> Record:
+        """Return the newest record of a key, at or below offset `as_of` if that is given.
+
+        A btree index on `key` makes this fast. Raises UnknownKey, also if that record is a
+        tombstone; UnknownStream, OffsetTrimmed.
+        """
+        if not isinstance(key, bytes | str):
+            raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
+        if as_of is not None:
+            checked_count("as_of", as_of)
+        checked_choice("consistency", consistency, CONSISTENCIES)
+        path = wire.path_of("v1", "streams", checked_stream(stream), "keys")
+        quoted = wire.quoted(key)
+        if not quoted:
+            raise ValueError("key: an empty one has no address; search for it with an index")
+        query = {"as_of": as_of} | self._freshness(consistency, max_lag_ms, after)
+        if len(quoted) <= wire.ADDRESS_BYTES_MAX // 2:
+            call = Call("GET", f"{path}/{quoted}", query=query)
+            return await self._caller.call(call, self._attempts(timeout), wire.record_from)
+        # The key is too long for a URL: read backwards, which can send it in a body.
+        options = ReadOptions(
+            key=key,
+            order="desc",
+            limit=1,
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            after=after,
+        )
+        below = None if as_of is None else as_of + 1
+        async with aclosing(
+            each_record(self._pages_down(stream, None, below, options, timeout))
+        ) as found:
+            newest = await anext(found, None)
+        if newest is None or newest.value is None:
+            raise UnknownKey("the key was deleted" if newest else "no record has this key")
+        return newest
+
+    async def offset_at(
+        self, stream: str, timestamp: int | str | datetime, *, timeout: float | None = None
+    ) -> int:
+        """Return the offset of the first record at or after a time, else the high watermark."""
+        since = moment_ms("timestamp", timestamp, parse_place)
+        options = ReadOptions(timestamp=since, order="desc")
+        return (await self._by_offsets(stream, options, timeout)).until or 0
+
+    async def _by_offsets(
+        self, stream: str, options: ReadOptions, timeout: float | None
+    ) -> ReadOptions:
+        """Return `options`, with offsets for the times that a node does not take as such."""
+        if options.until_ms is not None:
+            options = options.ending_at(*await self._end(stream, options, timeout))
+        if options.timestamp is None or options.order == "asc":
+            return options
+        first, page = await self._beginning(stream, options, None, timeout)
+        return replace(
+            options,
+            timestamp=None,
+            offset=page.high_watermark if options.offset is None else options.offset,
+            until=max(options.until or 0, first),
+            stream_id=page.stream_id,
+        )
+
+    async def _end(
+        self, stream: str, options: ReadOptions, timeout: float | None
+    ) -> tuple[int, Page]:
+        """Return the offset that `until_ms` stands for, and the page that showed it."""
+        end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
+        return await self._beginning(stream, end, None, timeout)
+
+    async def _beginning(
+        self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
+    ) -> tuple[int, Page]:
+        """Return the first offset of a range that starts at a time or at a negative `start`, and
+        the page that showed it.
+        """
+        first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
+        page = await self._page(stream, first, timeout, is_exact=True)
+        found = page.records[0].offset if page.records else None
+        return page.high_watermark if found is None else found, page
+
+    async def _page(
+        self, stream: str, options: ReadOptions, timeout: float | None, *, is_exact: bool
+    ) -> Page:
+        """Read one page; unless `is_exact`, it may go beyond its limit, to the end of a batch."""
+        headers = {}
+        if options.takes_batches and options.limit >= BATCHES_FROM_RECORDS:
+            headers["Accept"] = f"{wire.BATCHES}, {wire.MSGPACK};q=0.9"
+        if options.stream_id is not None:
+            headers[wire.STREAM_ID_HEADER] = options.stream_id
+        call = Call(
+            "GET" if options.fits_address else "QUERY",
+            wire.path_of("v1", "streams", checked_stream(stream), "records"),
+            query=options.query(),
+            headers=headers,
+            wait_s=options.wait_ms / 1000,
+        )
+        attempts = self._attempts(timeout, options.wait_ms / 1000)
+        limit = options.limit if is_exact else None
+        decode = partial(page_from, stream=stream, limit=limit, bytes_max=options.max_bytes)
+        try:
+            page = await self._caller.call(call, attempts, decode)
+        except Refused as refusal:
+            if refusal.code != wire.TOO_OLD:
+                raise
+            whole = replace(options, key=None, limit=PAGE_RECORDS)
+            return page_of_key(await self._page(stream, whole, timeout, is_exact=True), options)
+        self._caller.session.see(page.index)
+        tell_of_seconds(options.until, page.high_watermark)
+        return page
+
+    async def _pages_up(
+        self,
+        stream: str,
+        start: int | None,
+        stop: int | None,
+        options: ReadOptions,
+        timeout: float | None,
+    ) -> AsyncGenerator[Page, None]:
+        """Yield the pages of [start, stop), the oldest first."""
+        if options.until_ms is not None:
+            stop, page = await self._end(stream, options, timeout)
+            options = replace(options, until_ms=None, stream_id=page.stream_id)
+        offset = start
+        while stop is None or offset is None or offset < stop:
+            wanted = replace(options, offset=offset, until=stop)
+            page = await self._page(stream, wanted, timeout, is_exact=False)
+            stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
+            # Leave out what was committed after `stop` was fixed.
+            yield page_within(page, 0, stop)
+            if page.next_offset >= stop or (not page.records and page.next_offset == offset):
+                return
+            offset = page.next_offset
+            options = replace(options, timestamp=None, stream_id=page.stream_id)
+
+    async def _pages_down(
+        self,
+        stream: str,
+        start: int | None,
+        stop: int | None,
+        options: ReadOptions,
+        timeout: float | None,
+    ) -> AsyncGenerator[Page, None]:
+        """Yield the pages of [start, stop), the newest first."""
+        if options.until_ms is not None:
+            stop, page = await self._end(stream, options, timeout)
+            options = replace(options, until_ms=None, stream_id=page.stream_id)
+        if options.timestamp is not None or (start or 0) < 0:
+            start, page = await self._beginning(stream, options, start, timeout)
+            stop = page.high_watermark if stop is None else stop
+            options = replace(options, timestamp=None, stream_id=page.stream_id)
+        low, offset = start or 0, stop
+        while True:
+            wanted = replace(options, offset=offset, until=low)
+            try:
+                page = await self._page(stream, wanted, timeout, is_exact=True)
+            except BeyondHighWatermark as beyond:
+                if offset is None or offset <= beyond.high_watermark:
+                    raise
+                offset = beyond.high_watermark
+                continue
+            except OffsetTrimmed:
+                if offset == stop:
+                    raise
+                return  # the rest of the range was trimmed meanwhile
+            yield page_within(page, low, page.high_watermark)
+            if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == offset:
+                return
+            offset, options = page.next_offset, replace(options, stream_id=page.stream_id)
+
+
+def _tell_of_more(stream: str, count: int) -> None:
+    if stream not in _told and len(_told) < _TOLD_MAX:
+        _told.add(stream)
+        _log.warning(
+            "read(%r) returned %d records, and there may be more: read_iter() yields them all,"
+            " limit= says how many are wanted",
+            stream,
+            count,
+        )

@@ -1,0 +1,110 @@
+"""The calls that create, describe, alter and delete streams."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+
+from ..arguments import checked_config, checked_count, checked_stream
+from ..errors import StreamExists, UnknownStream
+from ..models.streams import StreamInfo, log_start_from, stream_info_from, streams_from
+from ..partitions import partition_of
+from ..protocol import wire
+from ..transport.call import Call
+from ..transport.retry import Attempts
+from .base import Calls
+
+
+class StreamCalls(Calls):
+    """The part of `AsyncClient` that manages streams."""
+
+    async def create_stream(
+        self,
+        name: str,
+        config: Mapping[str, int | str | bool] | None = None,
+        *,
+        partitions: int | None = None,
+        timeout: float | None = None,
+    ) -> StreamInfo:
+        """Create a stream, or return the existing one if its settings agree with `config`.
+
+        A setting agrees if the stream has that value now or had it at creation. One that `config`
+        leaves out counts with its default, so `create_stream(name)` fails for a compacted stream;
+        `produce(…, create=True)` takes any stream. `partitions` (1,000 at most) is the number of
+        partitions that Kafka's clients share out among consumers. Raises StreamExists, whose
+        `differs` has the settings that disagree.
+        """
+        shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
+        if partitions is not None:
+            shape["partitions"] = checked_count("partitions", partitions, least=1)
+        call = Call("PUT", _stream_path(name), body=wire.json_body(shape), writes=True)
+        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+
+    async def _create_for_append(self, name: str, deadline: float) -> None:
+        """Create a stream unless it exists. Raises Refused alone, since no record is at stake."""
+        call = Call("PUT", _stream_path(name), body=b"{}")
+        with suppress(StreamExists):  # with other settings
+            await self._caller.call(call, Attempts(deadline), stream_info_from)
+
+    async def stream(self, name: str, *, timeout: float | None = None) -> StreamInfo:
+        """Return a stream's settings, offsets and size. Raises UnknownStream."""
+        call = Call("GET", _stream_path(name))
+        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+
+    async def streams(self, *, timeout: float | None = None) -> list[StreamInfo]:
+        """Return all streams, each as `stream` returns it."""
+        call = Call("GET", wire.path_of("v1", "streams"))
+        return await self._caller.call(call, self._attempts(timeout), streams_from)
+
+    async def partition(
+        self, stream: str, key: bytes | str, *, timeout: float | None = None
+    ) -> str:
+        """Return the name of the partition of `stream` to which Kafka's clients send `key`.
+
+        Append there to keep the order of that key's records. Java's clients, aiokafka and
+        kafka-python choose this partition, and confluent-kafka does with
+        `partitioner=murmur2_random`. For a stream without partitions the result is `stream`. Raises
+        UnknownStream.
+        """
+        if not isinstance(key, bytes | str):
+            raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
+        names = (await self.stream(stream, timeout=timeout)).partitions or [stream]
+        return names[partition_of(key.encode() if isinstance(key, str) else key, len(names))]
+
+    async def alter_stream(
+        self,
+        name: str,
+        config: Mapping[str, int | str | bool],
+        *,
+        timeout: float | None = None,
+    ) -> StreamInfo:
+        """Change the settings in `config`; the others stay. Raises UnknownStream."""
+        body = wire.json_body({"config": checked_config(config)})
+        call = Call("PATCH", _stream_path(name), body=body, writes=True)
+        return await self._caller.call(call, self._attempts(timeout), stream_info_from)
+
+    async def trim(self, stream: str, before: int, *, timeout: float | None = None) -> int:
+        """Permanently remove the records below `before`; return the new log start offset.
+
+        The result is larger than `before` if more was removed already. Raises UnknownStream,
+        BeyondHighWatermark.
+        """
+        body = wire.json_body({"before": checked_count("before", before)})
+        path = wire.path_of("v1", "streams", checked_stream(stream), "trim")
+        call = Call("POST", path, body=body, writes=True)
+        return await self._caller.call(call, self._attempts(timeout), log_start_from)
+
+    async def delete_stream(self, name: str, *, timeout: float | None = None) -> None:
+        """Delete a stream with all its records. Raises UnknownStream."""
+        attempts = self._attempts(timeout)
+        try:
+            call = Call("DELETE", _stream_path(name), writes=True)
+            await self._caller.call(call, attempts, lambda body: None)
+        except UnknownStream:
+            # The retry of a deletion that was carried out finds nothing.
+            if not attempts.unanswered:
+                raise
+
+
+def _stream_path(name: str) -> str:
+    return wire.path_of("v1", "streams", checked_stream(name))

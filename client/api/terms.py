@@ -1,0 +1,147 @@
+"""Search terms, the values that a search or a `NoMatch` looks for, in their wire form.
+
+A node takes a term as text. Only on a `value:` index, which also holds numbers, it parses the term
+as JSON: 4711 is the number, "4711" in quotes the text. So a text that would pass for a number,
+true, false or null is sent with its type. Older builds know no types: while a node may run one, the
+client looks the secondary index up, and quotes such a text if the index is on a `value:`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import TypeAlias
+
+import msgspec
+
+from ..arguments import checked_index, checked_stream
+from ..errors import ConditionFailed, InvalidRequest
+from ..models.conditions import Condition, NoMatch
+from ..models.indexes import index_from
+from ..models.streams import stream_info_from
+from ..protocol import wire
+from ..transport.call import Call
+from ..transport.retry import Attempts
+from .base import Calls
+from .query_items import sendable
+
+Term: TypeAlias = bytes | str | float | bool
+"""A search term. A str or bytes is text; on a `value:` index '"5"', in quotes, is the text 5 too.
+"""
+
+TYPES_LEVEL = 6
+"""Lowest feature level at which all nodes accept the `type` of a term."""
+
+
+class TypedTerm(str):
+    """A term as typed on a command line, sent as it is: on a `value:` index 4711 is a number."""
+
+    __slots__ = ()
+
+
+class TermCalls(Calls):
+    """The part of `AsyncClient` that adapts search terms and conditions to older nodes."""
+
+    async def _terms(
+        self, stream: str, index: str, terms: Mapping[str, Term | None], timeout: float | None
+    ) -> dict[str, bytes | str | None]:
+        """Return terms as query parameters, with their `type` if it is needed and understood.
+
+        Raises TypeError, ValueError, UnknownIndex.
+        """
+        sent = {name: text_of(name, term) for name, term in terms.items() if term is not None}
+        mistakable = [name for name in sent if is_mistakable(terms[name])]
+        if not mistakable:
+            return sent
+        if len(mistakable) == len(sent) and await self._takes_types(timeout):
+            return sent | {"type": "text"}
+        if await self._holds_json(stream, index, timeout):
+            sent |= {name: _quoted(sent[name]) for name in mistakable}
+        return sent
+
+    async def _worded(
+        self, stream: str, only_if: Condition | Sequence[Condition], timeout: float | None
+    ) -> Sequence[Condition]:
+        """Return the conditions, with terms quoted where an older node would mistake their type."""
+        listed = only_if if isinstance(only_if, Sequence) else [only_if]
+        worded = list(listed)
+        for at, each in enumerate(listed):
+            if not isinstance(each, NoMatch) or not is_mistakable(each.eq):
+                continue
+            if await self._takes_types(timeout):
+                break
+            is_json = await self._holds_json(stream, each.index, timeout)
+            worded[at] = replace(each, eq=TypedTerm(_quoted(each.eq) if is_json else each.eq))
+        return worded
+
+    async def _check_stream_ids(
+        self,
+        refusal: InvalidRequest,
+        ids: Sequence[tuple[str, str | None]],
+        attempts: Attempts,
+        *,
+        is_transaction: bool = False,
+    ) -> None:
+        """Check the ids in the conditions of appends, by stream name, for a leader before 0.4.0.
+
+        Raises `refusal` unless it is such a leader's refusal of the field; ConditionFailed.
+        """
+        is_about_ids = "stream_id" in f"{refusal.facts.get('field')} {refusal.detail}"
+        if not is_about_ids or not any(wanted for _, wanted in ids):
+            raise refusal
+        found: dict[str, str | None] = {}
+        for at, (stream, wanted) in enumerate(ids):
+            if wanted is not None and stream not in found:
+                path = wire.path_of("v1", "streams", stream)
+                call = Call("GET", path, query=self._freshness("linearizable"))
+                info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
+                found[stream] = info.id
+            if wanted is not None and wanted != found[stream]:
+                detail = f"the condition is about stream {wanted}, but {stream} is {found[stream]}"
+                part = {"part": "appends", "part_index": at} if is_transaction else {}
+                raise ConditionFailed(detail, facts={"actual": -1, "id": found[stream], **part})
+
+    async def _takes_types(self, timeout: float | None) -> bool:
+        """Tell whether all nodes know the `type` of a term. Once they do, they always will."""
+        session = self._caller.session
+        if session.feature_level < TYPES_LEVEL:
+            await self.cluster(timeout=timeout)
+        return session.feature_level >= TYPES_LEVEL
+
+    async def _holds_json(self, stream: str, index: str, timeout: float | None) -> bool:
+        call = Call("GET", index_path(stream, index), query=self._freshness())
+        found = await self._caller.call(call, self._attempts(timeout), index_from)
+        return found.on.startswith("value:")
+
+
+def index_path(stream: str, name: str) -> str:
+    return wire.path_of("v1", "streams", checked_stream(stream), "indexes", checked_index(name))
+
+
+def text_of(name: str, term: object) -> bytes | str | None:
+    if term is None or isinstance(term, bytes | TypedTerm):
+        return term
+    if isinstance(term, str):
+        return sendable(term)
+    if isinstance(term, bool | int | float):
+        if not math.isfinite(term):
+            raise ValueError(f"{name}: a finite number is wanted, not {term}")
+        return json.dumps(term)
+    raise TypeError(f"{name}: bytes, str or a number is wanted, not {type(term).__name__}")
+
+
+def is_mistakable(term: object) -> bool:
+    """Tell whether a text would parse as a JSON number, boolean or null."""
+    if not isinstance(term, bytes | str) or isinstance(term, TypedTerm):
+        return False
+    try:
+        return isinstance(msgspec.json.decode(term), int | float | None)
+    except (msgspec.DecodeError, UnicodeError):
+        return False
+
+
+def _quoted(text: bytes | str | float | None) -> str:
+    assert isinstance(text, bytes | str)
+    return json.dumps(text if isinstance(text, str) else text.decode())

@@ -1,0 +1,68 @@
+"""The calls that manage access tokens; they need the role `admin`."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from ..arguments import checked_count, checked_items
+from ..errors import Refused
+from ..models.tokens import TokenInfo, secret_from, tokens_from
+from ..protocol import wire
+from ..transport.call import Call
+from .base import Calls
+
+
+class TokenCalls(Calls):
+    async def create_token(
+        self,
+        name: str,
+        role: str,
+        *,
+        streams: Sequence[str] = ("*",),
+        groups: Sequence[str] = ("*",),
+        expires_in_ms: int | None = None,
+        bytes_per_s: int | None = None,
+        requests_per_s: int | None = None,
+        timeout: float | None = None,
+    ) -> str:
+        """Create an access token and return its secret, which cannot be retrieved later.
+
+        `role` is `read`, `write` or `admin`. `streams` and `groups` are each a name pattern or a
+        list of them; `*` stands for anything. After OutcomeUnknown, revoke the token and create it
+        again.
+        """
+        if expires_in_ms is not None:
+            checked_count("expires_in_ms", expires_in_ms, least=1)
+        fields = {
+            "name": name,
+            "role": role,
+            "streams": checked_items("streams", streams, str),
+            "groups": checked_items("groups", groups, str),
+            "expires_in_ms": expires_in_ms,
+            "quota": {"bytes_per_s": bytes_per_s, "requests_per_s": requests_per_s},
+        }
+        call = Call(
+            "POST",
+            wire.path_of("v1", "tokens"),
+            body=wire.json_body(fields),
+            writes=True,
+            tells_timeout=True,
+            repeatable=False,
+        )
+        return await self._caller.call(call, self._attempts(timeout), secret_from)
+
+    async def tokens(self, *, timeout: float | None = None) -> list[TokenInfo]:
+        """Return all access tokens, without their secrets."""
+        call = Call("GET", wire.path_of("v1", "tokens"), query={"after": None})
+        return await self._caller.call(call, self._attempts(timeout), tokens_from)
+
+    async def revoke_token(self, name: str, *, timeout: float | None = None) -> None:
+        """Revoke an access token: within a second no node accepts it."""
+        attempts = self._attempts(timeout)
+        call = Call("DELETE", wire.path_of("v1", "tokens", name), writes=True, tells_timeout=True)
+        try:
+            await self._caller.call(call, attempts, lambda body: None)
+        except Refused as error:
+            # The retry of a revocation that was carried out finds nothing.
+            if error.code != "not_found" or not attempts.unanswered:
+                raise

@@ -1,0 +1,257 @@
+"""The calls that read many streams in the order in which their records were committed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import replace
+from datetime import datetime
+from functools import partial
+from typing import Any
+
+from ..api.base import each_record
+from ..api.groups import GroupCalls
+from ..api.reads import PAGE_BYTES
+from ..arguments import checked_count, checked_group, checked_patterns, checked_position
+from ..consumer.consumer import Consumer
+from ..errors import Refused, SessionLost
+from ..models.groups import Lease
+from ..models.log import LogPage, log_page_from
+from ..protocol import wire
+from ..record import Record
+from ..signatures import takes_as
+from ..tail.tail import OnGap
+from ..transport.call import Call
+from .consumer import LogConsumer
+from .options import Headers, LogOptions, Streams
+from .pages import LogPages
+
+PAGE_RECORDS = 20_000
+POLL_MS = 5000
+"""Duration of a long poll, and so the longest time that a frozen node goes unnoticed."""
+
+
+class LogCalls(GroupCalls):
+    """The part of `AsyncClient` that reads the one order."""
+
+    async def read_log_page(
+        self,
+        streams: Streams,
+        after: int | str = 0,
+        until: int | str | datetime | None = None,
+        *,
+        limit: int = 500,
+        max_bytes: int | None = None,
+        timestamp: int | str | datetime | None = None,
+        key: bytes | str | None = None,
+        headers: Headers | None = None,
+        order: str = "asc",
+        wait_ms: int = 0,
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        within: str | None = None,
+        cluster: str | None = None,
+        timeout: float | None = None,
+    ) -> LogPage:
+        """Return one page of the one order, with its gaps; `read_log_pages` explains the options.
+
+        The page ends between two entries: it has `limit` records at most, unless its first entry
+        has more. `wait_ms` waits for a first record. `within` is that of the page before.
+        """
+        options = LogOptions(
+            streams,
+            0,
+            until,
+            limit,
+            max_bytes,
+            timestamp,
+            key,
+            headers,
+            order,
+            wait_ms,
+            consistency,
+            max_lag_ms,
+            within,
+            cluster,
+        ).at(after)
+        return await self._log_page(options, timeout)
+
+    def read_log_pages(
+        self,
+        streams: Streams,
+        after: int | str = 0,
+        until: int | str | datetime | None = None,
+        *,
+        limit: int | None = None,
+        timestamp: int | str | datetime | None = None,
+        key: bytes | str | None = None,
+        headers: Headers | None = None,
+        order: str = "asc",
+        on_gap: OnGap = "raise",
+        consistency: str = "local",
+        max_lag_ms: int | None = None,
+        cluster: str | None = None,
+        page_records: int = PAGE_RECORDS,
+        timeout: float | None = None,
+    ) -> AsyncGenerator[LogPage, None]:
+        """Yield pages with the records of many streams, in the order in which they were committed.
+
+        `streams` are names and patterns: "orders-*,stock", or a list. The range is the Raft entries
+        behind `after`, up to and including `until`: by default all that is kept when the first page
+        is read. `timestamp` begins, and a datetime or str as `until` ends, at the first record of
+        that time or later. `order` "desc" yields the newest first. `key` and `headers` filter:
+        `{"type": ["Paid", "Sent"]}`. `limit` takes the entries that fit, the first at least.
+
+        Records share their `index` with all others of their entry, so store a page's `cursor`, and
+        pass it as `after`. Unlike a bare index it knows which removals are older than the reader,
+        and its cluster. `cluster`, from an earlier page, guards an index against a restored one.
+
+        Raises Gap if records behind `after` were removed; with `on_gap` "skip" pages name that in
+        `gaps` instead. Raises SessionLost if the log never reached `after`, or is not `cluster`'s.
+        """
+        if limit is not None:
+            page_records = min(page_records, checked_count("limit", limit, least=1))
+        options = LogOptions(
+            streams,
+            0,
+            until,
+            page_records,
+            PAGE_BYTES,
+            timestamp,
+            key,
+            headers,
+            order,
+            consistency=consistency,
+            max_lag_ms=max_lag_ms,
+            cluster=cluster,
+        ).at(after)
+        pages = LogPages(partial(self._log_page, timeout=timeout), options, on_gap).to_end()
+        return pages if limit is None else _limited(pages, limit, is_down=order == "desc")
+
+    @takes_as(read_log_pages)
+    async def read_log(self, *args: Any, **options: Any) -> list[Record]:
+        """Return the records of many streams in the order of their commits, as one list.
+
+        Each has its `stream` and its `index`. The options are as in `read_log_pages`.
+        """
+        async with aclosing(self.read_log_pages(*args, **options)) as pages:
+            return [record async for page in pages for record in page.records]
+
+    def tail_log_pages(
+        self,
+        streams: Streams,
+        after: int | str = 0,
+        *,
+        timestamp: int | str | datetime | None = None,
+        key: bytes | str | None = None,
+        headers: Headers | None = None,
+        on_gap: OnGap = "raise",
+        cluster: str | None = None,
+    ) -> AsyncGenerator[LogPage, None]:
+        """Yield the records of `tail_log` as pages, as they arrive; each has records or gaps."""
+        options = _following(streams, after, key, headers, cluster)
+        pages = LogPages(self._log_page, replace(options, timestamp=timestamp), on_gap)
+        return _with_news(pages.for_ever(self._caller.leave_node))
+
+    @takes_as(tail_log_pages)
+    def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
+        """Yield the records of many streams in the order of their commits, without end.
+
+        It continues at another node when one fails, and takes in streams that are made later. The
+        options and errors are as in `read_log_pages`.
+        """
+        return each_record(self.tail_log_pages(*args, **options))
+
+    def consume_log(
+        self,
+        streams: Streams,
+        *,
+        group: str,
+        member: str | None = None,
+        key: bytes | str | None = None,
+        headers: Headers | None = None,
+        on_gap: OnGap = "raise",
+    ) -> Consumer:
+        """Return a consumer of many streams in the order of their commits; see `Consumer`.
+
+        The group has one position for them all, named `@` and the sorted patterns; with other
+        patterns it begins anew. `member` is as in `consume`, the rest as in `read_log_pages`.
+        """
+        patterns = checked_patterns(streams)
+        position = checked_position(f"@{patterns}")
+        options = _following(patterns, 0, key, headers, None)
+        LogPages(self._log_page, options, on_gap)  # checks the arguments
+
+        def begin(lease: Lease, began: int, within: str | None) -> LogPages:
+            first = replace(options, after=lease.offset or 0, within=within, cluster=lease.cluster)
+            return LogPages(self._log_page, replace(first, began=began), on_gap)
+
+        leave_node = self._caller.leave_node
+        return LogConsumer(self, begin, leave_node, checked_group(group), position, member)
+
+    async def _log_page(self, options: LogOptions, timeout: float | None = None) -> LogPage:
+        session, wait_s = self._caller.session, options.wait_ms / 1000
+        attempts = self._attempts(timeout, wait_s)
+        attempts.cluster = options.cluster
+        decode = partial(log_page_from, is_down=options.order == "desc")
+        seen = session.index if session.index > options.after else None
+        query, accept = options.query() | {"min_index": seen}, {"Accept": wire.LOG}
+        call = Call("GET", wire.path_of("v1", "log"), query, accept, wait_s=wait_s)
+        try:
+            page = await self._caller.call(call, attempts, decode)
+        except SessionLost as lost:
+            if seen is None or "log_end" not in lost.facts:
+                raise
+            session.begin_anew(lost.detail)  # `after` is judged by itself then
+            return await self._log_page(options, timeout)
+        except Refused as refusal:
+            if refusal.code == "not_found":
+                refusal.add_note("This node is of an older build, which has no /v1/log.")
+            raise
+        session.see(page.index)
+        began = page.index if options.is_first else options.began
+        gaps = [gap for gap in page.gaps if gap.at > options.began]
+        return replace(page, gaps=gaps, cluster=session.cluster, began=began)
+
+
+def _following(
+    streams: Streams,
+    after: int | str,
+    key: bytes | str | None,
+    headers: Headers | None,
+    cluster: str | None,
+) -> LogOptions:
+    options = LogOptions(streams, 0, None, PAGE_RECORDS, PAGE_BYTES, None, key, headers)
+    return replace(options, wait_ms=POLL_MS, cluster=cluster).at(after)
+
+
+async def _with_news(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[LogPage, None]:
+    async with aclosing(pages):
+        async for page in pages:
+            if page.records or page.gaps:
+                yield page
+
+
+async def _limited(
+    pages: AsyncGenerator[LogPage, None], limit: int, *, is_down: bool
+) -> AsyncGenerator[LogPage, None]:
+    """Yield pages up to the last entry that fits into `limit` records, the first at least."""
+    left, begun = limit, None
+    """`begun`: the entry whose first record was taken last, and that has to be finished."""
+    async with aclosing(pages):
+        async for page in pages:
+            records = page.records
+            if begun is None and left == limit and records:
+                begun = records[0].index
+            at = max(left, sum(record.index == begun for record in records))
+            if at < len(records):
+                beyond = records[at].index or 0
+                kept = [record for record in records[:at] if record.index != beyond]
+                end = beyond if is_down else beyond - 1
+                yield replace(page, records=kept, next=end, more=True, within=None)
+                return
+            yield page
+            left -= len(records)
+            begun = records[-1].index if records and page.within else begun
+            if left <= 0 and page.within is None:
+                return

@@ -1,0 +1,144 @@
+"""The options of a read of the one order, checked before it is sent."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from typing import TypeAlias
+
+from ...common.moments import moment_ms, parse_place
+from ..api.read_options import CONSISTENCIES, ORDERS
+from ..arguments import checked_choice, checked_count, checked_items, checked_patterns
+from ..models.log import LogPage
+from ..protocol.wire import quoted
+
+_LAST_MS = 253_402_300_799_999
+"""The last time that a datetime has."""
+_CURSOR = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
+"""A `LogPage.cursor`, or a bare Raft index that was stored as text."""
+
+Streams: TypeAlias = str | Sequence[str]
+"""Names and patterns of streams: a list, or one text with commas."""
+Headers: TypeAlias = Mapping[str, str | Sequence[str]]
+"""The value that each of some headers must have, or several of which it must have one."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogOptions:
+    """The arguments of `read_log_page`. Raises TypeError or ValueError that names the option."""
+
+    streams: Streams
+    after: int = 0
+    until: int | str | datetime | None = None
+    limit: int = 500
+    max_bytes: int | None = None
+    timestamp: int | str | datetime | None = None
+    key: bytes | str | None = None
+    headers: Headers | None = None
+    order: str = "asc"
+    wait_ms: int = 0
+    consistency: str = "local"
+    max_lag_ms: int | None = None
+    within: str | None = None
+    cluster: str | None = None
+    began: int = 0
+    """The index up to which removals are no gaps, as in `LogPage`."""
+
+    def __post_init__(self) -> None:
+        checked_choice("consistency", self.consistency, CONSISTENCIES)
+        checked_choice("order", self.order, ORDERS)
+        if self.key is not None and not isinstance(self.key, bytes | str):
+            raise TypeError(f"key: bytes or str is wanted, not {type(self.key).__name__}")
+        self.query()
+
+    def query(self) -> dict[str, int | str | bytes | None]:
+        """Return the parameters, as a `Call` has them."""
+        query: dict[str, int | str | bytes | None] = {
+            "streams": checked_patterns(self.streams),
+            "after": checked_count("after", self.after),
+            "until": _until(self.until),
+            "limit": checked_count("limit", self.limit, least=1),
+            "key": self.key,
+            "order": None if self.order == "asc" else self.order,
+            "wait_ms": checked_count("wait_ms", self.wait_ms) or None,
+            "consistency": None if self.consistency == "local" else self.consistency,
+            "within": self.within or "",
+        }
+        for name, count in (("max_bytes", self.max_bytes), ("max_lag_ms", self.max_lag_ms)):
+            query[name] = None if count is None else checked_count(name, count)
+        if self.timestamp is not None:
+            query["timestamp"] = moment_ms("timestamp", self.timestamp, parse_place)
+        return query | _header_parameters({} if self.headers is None else self.headers)
+
+    def at(self, after: int | str) -> LogOptions:
+        """Return the options of a read after a Raft index or a page's `cursor`."""
+        if not isinstance(after, str):
+            return replace(self, after=after)
+        if not (found := _CURSOR.fullmatch(after)):
+            raise ValueError(f"after: expected a Raft index or a page's cursor, got {after!r}")
+        index, began, within, cluster = found.groups()
+        return replace(
+            self,
+            after=int(index),
+            began=int(began or 0),
+            within=self.within or within or None,
+            cluster=self.cluster or cluster or None,
+        )
+
+    @property
+    def is_first(self) -> bool:
+        """True if the reader has no place yet, and wants all that is kept."""
+        return not (self.after or self.began)
+
+    def behind(self, page: LogPage, *, is_endless: bool) -> LogOptions:
+        """Return the options of the page that follows; the first one has fixed the range."""
+        after, until = page.next, None if is_endless else page.until
+        if self.order == "desc":
+            after, until = page.after, page.next
+        return LogOptions(
+            self.streams,
+            after,
+            until,
+            self.limit,
+            self.max_bytes,
+            key=self.key,
+            headers=self.headers,
+            order=self.order,
+            wait_ms=self.wait_ms,
+            within=page.within,
+            cluster=page.cluster,
+            began=page.began,
+        )
+
+
+def time_text(ms: int) -> str:
+    """Return a time in ms as `until` takes it: a number would be a Raft index there."""
+    seconds, ms = divmod(min(ms, _LAST_MS), 1000)
+    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{ms:03}Z"
+
+
+def _until(until: object) -> int | str | None:
+    if until is None:
+        return None
+    if isinstance(until, str) and until.strip().isdigit() and len(until.strip()) <= 12:
+        raise TypeError(f"until: a Raft index is an int, and {until!r} is no time")
+    if isinstance(until, str | datetime):
+        return time_text(moment_ms("until", until, parse_place))
+    return checked_count("until", until)
+
+
+def _header_parameters(headers: object) -> dict[str, str]:
+    if not isinstance(headers, Mapping):
+        raise TypeError(f"headers: a mapping is wanted, not {type(headers).__name__}")
+    parameters = {}
+    for name, wanted in headers.items():
+        if not isinstance(name, str):
+            raise TypeError(f"headers: names are str, not {name!r}")
+        values = checked_items(f"headers: {name}", wanted, str)
+        if not (name and values):
+            raise ValueError(f"headers: a name and a value are wanted, not {name!r}: {wanted!r}")
+        escaped = (each.replace("\\", "\\\\").replace(",", "\\,") for each in values)
+        parameters[f"header.{quoted(name, 'headers')}"] = ",".join(escaped)
+    return parameters

@@ -1,0 +1,90 @@
+"""Page after page of the one order, to the end of a range or for ever, with an eye on gaps."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from dataclasses import replace
+from typing import TypeAlias, get_args
+
+from ..arguments import checked_choice
+from ..errors import Gap, Refused
+from ..models.log import LogGap, LogPage
+from ..tail.tail import LAG_MS_MAX, OnGap
+from ..transport.retry import Backoff, is_worth_repeating
+from .options import LogOptions
+
+_log = logging.getLogger("cute_logger.client.order.pages")  # the released name
+
+ReadPage: TypeAlias = Callable[[LogOptions], Awaitable[LogPage]]
+
+
+class LogPages:
+    """One reader's way through the order."""
+
+    def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap) -> None:
+        """Begin as `options` say. Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
+        checked_choice("on_gap", on_gap, get_args(OnGap))
+        self._read = read
+        self._options = options
+        self._on_gap = on_gap
+        self._told: set[LogGap] = set()
+
+    async def to_end(self) -> AsyncGenerator[LogPage, None]:
+        """Yield the pages of the range as it is when the first is read. Raises Gap."""
+        while True:
+            page = await self._next(is_endless=False)
+            yield page
+            if not page.more:
+                return
+
+    async def for_ever(self, leave_node: Callable[[], None]) -> AsyncGenerator[LogPage, None]:
+        """Yield pages, empty ones too. Raises Gap, and every refusal that is not worth retrying."""
+        backoff, failures = Backoff(), 0
+        while True:
+            try:
+                page = await self._next(is_endless=True)
+            except Refused as failure:
+                if not is_worth_repeating(failure):
+                    raise
+                _log.warning("tail waits for the cluster", extra={"error": failure.detail})
+                await asyncio.sleep(backoff.pause_s(failures))
+                failures += 1
+                continue
+            failures = 0
+            if not page.records and page.lag_ms > LAG_MS_MAX:
+                leave_node()
+            yield page
+
+    async def _next(self, *, is_endless: bool) -> LogPage:
+        """Read a page, and leave in it only the gaps that are news."""
+        options = self._options
+        # A first page that waited could not tell old removals from those during its wait.
+        page = await self._read(replace(options, wait_ms=0) if options.is_first else options)
+        gaps = [gap for gap in page.gaps if gap not in self._told]
+        if gaps and self._on_gap == "raise":
+            error = _as_error(gaps, options.after)
+            if not options.began:
+                error.add_note(
+                    "If this resumes a read from 0, the removal may be older than that read: store"
+                    " a page's `cursor`, not its `next`."
+                )
+            raise error
+        if gaps:
+            _log.warning("removed records are skipped: %s", _as_error(gaps, options.after).detail)
+        self._told = set(page.gaps)
+        self._options = options.behind(page, is_endless=is_endless)
+        return replace(page, gaps=gaps)
+
+
+def _as_error(gaps: list[LogGap], after: int) -> Gap:
+    gap = max(gaps, key=lambda each: each.through)
+    what = {
+        "trim": f"stream {gap.stream} was trimmed",
+        "deleted": f"stream {gap.stream} was deleted",
+    }.get(gap.why, "streams were deleted whose names are not known any more")
+    more = f"; there are {len(gaps)} gaps in all" if len(gaps) > 1 else ""
+    detail = f"{what}, with records up to entry {gap.through}, and the reader is at {after}{more}"
+    facts = {"stream": gap.stream, "why": gap.why, "gaps": gaps}
+    return Gap(after + 1, gap.through + 1, facts=facts, detail=detail)

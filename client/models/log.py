@@ -1,0 +1,149 @@
+"""Answers about the one order: pages of records from many streams, and gaps."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ...common.headers import from_stored
+from ..protocol.wire import MalformedAnswer
+from ..record import NO_HEADERS, Record
+
+
+@dataclass(frozen=True, slots=True)
+class LogGap:
+    """Records that were removed before a reader of the one order came to them."""
+
+    stream: str | None
+    """Name of their stream; None if `why` is `forgotten`."""
+    stream_id: str | None
+    through: int
+    """Raft index of the newest of them."""
+    at: int
+    """Raft index of the entry that removed them."""
+    why: str
+    """`trim`, `deleted`, or `forgotten`: streams deleted too long ago to know if they match."""
+
+
+@dataclass(frozen=True, slots=True)
+class LogPage:
+    """Records of many streams in the order of their commits, up to the end of a Raft entry."""
+
+    records: list[Record]
+    next: int
+    """The `after` of the next page; with `order` "desc" its `until`. To resume later, store
+    `cursor`."""
+    more: bool
+    """True if the page ends before its range does, as far as the node has applied that."""
+    gaps: list[LogGap]
+    after: int
+    """Raft index behind which the range begins."""
+    until: int
+    """The range's last Raft index, as far as the node has applied it."""
+    streams: int
+    """Number of streams that matched."""
+    index: int
+    """Raft index that the answering node had applied."""
+    lag_ms: int
+    """Time since the answering node heard from the leader."""
+    within: str | None = None
+    """The next page's `within`, if this one ends in an entry of more than 32 MiB. `next` is the
+    entry before it then."""
+    cluster: str | None = None
+    """Id of the cluster; the Raft indexes mean nothing in another one."""
+    began: int = 0
+    """The applied index at which the reader began with all that was kept, else 0. What had been
+    removed by then is no gap to it."""
+    _batches: list[tuple[int, str]] = field(default_factory=list, repr=False, compare=False)
+    """For each record the number of its batch within its entry, and its stream's id."""
+
+    @property
+    def cursor(self) -> str:
+        """The position after this page. Pass it as `after` to resume an ascending read.
+
+        Store it together with the results of processing the page. It encodes `next`, `began`,
+        `within` and `cluster`.
+        """
+        return f"{self.next}/{self.began}/{self.within or ''}/{self.cluster or ''}"
+
+    @property
+    def place(self) -> str:
+        """Alias of `cursor`."""
+        return self.cursor
+
+
+class _Row(msgspec.Struct, array_like=True, gc=False):
+    key: bytes | None
+    value: bytes | None
+    headers: dict[str, str] | None
+    timestamp: int | None
+    delta: int | None = None
+
+
+class _Gap(msgspec.Struct):
+    stream: str | None
+    id: str | None
+    through: int
+    at: int
+    why: str
+
+
+class _Answer(msgspec.Struct):
+    """`application/vnd.cute.log`, which `node/http/handlers/global_order/forms.py` describes."""
+
+    names: list[tuple[str, str]]
+    parts: list[tuple[int, int, int, int, int, list[_Row]]]
+    next: int
+    more: bool
+    gaps: list[_Gap]
+    after: int
+    until: int
+    streams: int
+    index: int
+    lag_ms: int
+    within: str | None = None
+
+
+_decoder = msgspec.msgpack.Decoder(_Answer)
+
+
+def log_page_from(body: Any, *, is_down: bool) -> LogPage:
+    """Return the page in an answer's body. Raises MalformedAnswer."""
+    records: list[Record] = []
+    batches: list[tuple[int, str]] = []
+    try:
+        answer = _decoder.decode(body)
+        for name, index, number, base, timestamp, rows in answer.parts:
+            stream, stream_id = answer.names[name]
+            found = [
+                Record(
+                    row.value,
+                    row.key,
+                    from_stored(row.headers) if row.headers else NO_HEADERS,
+                    timestamp if row.timestamp is None else row.timestamp,
+                    offset if row.delta is None else base + row.delta,
+                    None,
+                    stream,
+                    index,
+                )
+                for offset, row in enumerate(rows, base)
+            ]
+            records += reversed(found) if is_down else found
+            batches += [(number, stream_id)] * len(found)
+    except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
+        raise MalformedAnswer(f"no page of the one order: {error}") from error
+    return LogPage(
+        records,
+        answer.next,
+        answer.more,
+        [LogGap(*msgspec.structs.astuple(gap)) for gap in answer.gaps],
+        answer.after,
+        answer.until,
+        answer.streams,
+        answer.index,
+        answer.lag_ms,
+        answer.within,
+        _batches=batches,
+    )

@@ -1,0 +1,283 @@
+"""A node's certificate, its key and the CA it trusts, read again whenever their files change.
+
+A certificate says which node holds it by one URI among its alternative names, `cute:node:n1`, which
+is compared byte by byte. Nothing else in it counts between nodes, neither host names nor the common
+name: those have wildcards, several spellings, and may be in certificates for other purposes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import ssl
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ..plain_text import PEM_BYTES_MAX, NoPlainText, plain_file, read_plain
+
+logger = logging.getLogger("cute_logger.replication.tls.certificates")  # the released name
+
+NODE_URI: Final = "cute:node:"
+LOOK_S: Final = 5.0
+"""Time between two checks of the files."""
+DAY_S: Final = 86_400
+WARNING_S: Final = 30 * DAY_S
+"""Time before a certificate's end from which a warning is logged once a day."""
+REMIND_S: Final = 60.0
+"""Time between two lines about unusable files, or about a certificate that everybody refuses."""
+_AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
+"""OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
+
+
+class BadCertificate(ValueError):
+    """A TLS file is unusable; the message names the setting, the file and the fault."""
+
+
+@dataclass(frozen=True, slots=True)
+class TlsFiles:
+    """Paths of PEM files."""
+
+    cert: str
+    """File with the node's certificate, then the intermediate ones up to the CA."""
+    key: str
+    ca: str
+
+
+@dataclass(frozen=True, slots=True)
+class Contexts:
+    """The TLS contexts for new connections; open connections keep theirs."""
+
+    to_clients: ssl.SSLContext
+    """Context that accepts clients."""
+    from_nodes: ssl.SSLContext
+    """Context that accepts other nodes, which have to show a certificate of the CA."""
+    to_nodes: ssl.SSLContext
+    """Context that connects to other nodes; its user has to compare `node_named_by`."""
+    to_http: ssl.SSLContext
+    """Context that connects to other nodes as a client does, by host name."""
+    ends: Mapping[str, float]
+    """End of each file's certificate, seconds since the epoch, by setting."""
+    fault: str = ""
+    """The reason that peers refuse the certificate's dates; empty if they are valid."""
+
+
+class Certificates:
+    """A node's TLS files and their contexts. Read `current` anew for each connection."""
+
+    def __init__(self, files: TlsFiles, node: str, host: str) -> None:
+        """Load the files of `node`, whose host name is `host`. Raises BadCertificate."""
+        self._files = files
+        self._node = node
+        self._host = host
+        self._seen = self._contents()
+        self.current = self._load()
+        self.files_fault = ""
+        """The reason that the files on disk are not in use; empty if they are."""
+        self._remind_at = 0.0
+        self._warned_at = 0.0
+        self._warn()
+
+    def move(self, other: Certificates) -> None:
+        """Use the files of `other`. BadCertificate if they are out of date and ours are not."""
+        if other.current.fault and not self._is_refused():
+            raise BadCertificate(other.current.fault)
+        self._files, self._seen, self.current = other._files, other._seen, other.current
+
+    async def watch(self) -> None:
+        """Check the files every `LOOK_S`, for ever."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await asyncio.to_thread(self.look)
+
+    def look(self) -> None:
+        """Take new files over if they are good; else log what is wrong, every `REMIND_S`."""
+        try:
+            contents = self._contents()
+            is_new = contents != self._seen or self._is_refused()
+            if is_new:
+                found = self._load()
+                if found.fault and not self._is_refused():
+                    raise BadCertificate(found.fault)
+                self._seen, self.current = contents, found
+            self._note_fault("")
+            if is_new and not self.current.fault:
+                self._warned_at = 0.0
+                logger.info("new certificates are in use", extra={"path": self._files.cert})
+        except BadCertificate as error:
+            self._note_fault(str(error))
+        self._warn()
+
+    def _note_fault(self, fault: str) -> None:
+        """Log a fault of the files when it begins or changes, while it lasts, and at its end."""
+        event, now = "the old certificates stay in use", time.monotonic()
+        extra = {"reason": fault or self.files_fault, "runbook": "docs/runbooks/certificates.md"}
+        if fault and (fault != self.files_fault or now >= self._remind_at):
+            self._remind_at = now + REMIND_S
+            logger.warning(event, extra=extra)
+        elif self.files_fault and not fault:
+            logger.info(f"over: {event}", extra=extra)
+        self.files_fault = fault
+
+    def _is_refused(self) -> bool:
+        """Return whether the certificates in use are refused for their dates."""
+        current = self.current
+        return bool(current.fault) or min(current.ends.values()) <= time.time()
+
+    def _warn(self) -> None:
+        now, fault = time.time(), self.current.fault
+        if now - self._warned_at < (REMIND_S if fault else DAY_S):
+            return
+        if fault:
+            self._warned_at = now
+            logger.error("others refuse the certificate of this node", extra={"reason": fault})
+            return
+        for setting, end in self.current.ends.items():
+            if end - now < WARNING_S:
+                self._warned_at = now
+                days = max(0, int((end - now) / DAY_S))
+                path = getattr(self._files, setting.removeprefix("tls_"))
+                logger.warning("a certificate ends soon", extra={"path": path, "days_left": days})
+
+    def _contents(self) -> tuple[bytes, ...]:
+        files = self._files
+        named = {"tls_cert": files.cert, "tls_key": files.key, "tls_ca": files.ca}
+        return tuple(_read(setting, path) for setting, path in named.items())
+
+    def _load(self) -> Contexts:
+        """Make contexts of the files, and try them in a handshake with each other."""
+        to_clients = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
+        to_clients.minimum_version = ssl.TLSVersion.TLSv1_2
+        from_nodes = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
+        from_nodes.verify_mode = ssl.CERT_REQUIRED
+        from_nodes.num_tickets = 0  # no session resumption: every connection shows a certificate
+        to_nodes = self._with_certificate(ssl.PROTOCOL_TLS_CLIENT)
+        to_nodes.check_hostname = False
+        to_http = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        for context in from_nodes, to_nodes, to_http:
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            self._trust(context)
+        own, fault = self._tried(from_nodes, to_nodes, to_clients, to_http)
+        if node_named_by(own) != self._node:
+            raise BadCertificate(
+                f"tls_cert: {self._files.cert} is for {node_named_by(own) or 'no node'}, and this"
+                f" is {self._node}: its alternative names must have one URI {NODE_URI}{self._node}"
+            )
+        ends = {
+            "tls_cert": _end_of(own),
+            "tls_ca": max(_end_of(ca) for ca in to_http.get_ca_certs()),
+        }
+        if fault and ends["tls_ca"] <= time.time():
+            fault = f"tls_ca: {self._files.ca} has ended"
+        return Contexts(to_clients, from_nodes, to_nodes, to_http, ends, fault)
+
+    def _tried(
+        self,
+        from_nodes: ssl.SSLContext,
+        to_nodes: ssl.SSLContext,
+        to_clients: ssl.SSLContext,
+        to_http: ssl.SSLContext,
+    ) -> tuple[dict[str, Any], str]:
+        """Return this node's certificate, and the fault of its dates, if any.
+
+        Other faults raise BadCertificate. These do not: a node that starts with an expired
+        certificate has to be running when the new one comes.
+        """
+
+        def meet() -> dict[str, Any]:
+            try:
+                _meet(to_clients, to_http, self._host)
+                return _meet(from_nodes, to_nodes)
+            except ssl.SSLCertVerificationError as error:
+                told = f"tls_cert: {self._files.cert} would be refused: {reason_of(error)}"
+                raise BadCertificate(told) from error
+
+        strict = from_nodes, to_nodes, to_http
+        for context in strict:
+            context.verify_flags |= _AT_ANY_TIME
+        own = meet()
+        for context in strict:
+            context.verify_flags &= ~_AT_ANY_TIME
+        try:
+            return meet(), ""
+        except BadCertificate as error:
+            return own, str(error)
+
+    def _with_certificate(self, protocol: ssl._SSLMethod) -> ssl.SSLContext:
+        context = ssl.SSLContext(protocol)
+        context.options |= ssl.OP_NO_RENEGOTIATION
+        cert, key = self._files.cert, self._files.key
+
+        def passphrase() -> str:
+            raise BadCertificate(f"tls_key: {key} has a passphrase, which nobody is there to type")
+
+        try:
+            with plain_file(cert) as cert_file, plain_file(key) as key_file:
+                context.load_cert_chain(cert_file, key_file, passphrase)
+        except ssl.SSLError as error:
+            if error.reason == "KEY_VALUES_MISMATCH":
+                raise BadCertificate(f"tls_key: {key} is not the key of {cert}") from error
+            has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
+            setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
+            raise BadCertificate(f"{setting}: {path} has none in PEM format") from error
+        return context
+
+    def _trust(self, context: ssl.SSLContext) -> None:
+        try:
+            with plain_file(self._files.ca) as path:
+                context.load_verify_locations(path)
+        except ssl.SSLError as error:
+            told = f"tls_ca: {self._files.ca} has no certificate in PEM format"
+            raise BadCertificate(told) from error
+        if not context.get_ca_certs():
+            raise BadCertificate(f"tls_ca: {self._files.ca} has a certificate, but of no CA")
+
+
+def node_named_by(certificate: Mapping[str, Any] | None) -> str | None:
+    """Return the id of the node that a verified certificate is for; None if it is for none.
+
+    `certificate` is what `getpeercert` returns.
+    """
+    names = (certificate or {}).get("subjectAltName", ())
+    uris = [text for kind, text in names if kind == "URI" and text.startswith(NODE_URI)]
+    return uris[0].removeprefix(NODE_URI) if len(uris) == 1 else None
+
+
+def reason_of(error: ssl.SSLError) -> str:
+    """Return OpenSSL's own words, without its codes and line numbers."""
+    told = error.verify_message if isinstance(error, ssl.SSLCertVerificationError) else error.reason
+    return (told or str(error)).lower().replace("_", " ")
+
+
+def _read(setting: str, path: str) -> bytes:
+    try:
+        return read_plain(path, PEM_BYTES_MAX)
+    except OSError as error:
+        raise BadCertificate(f"{setting}: {path} cannot be read: {error.strerror}") from error
+    except NoPlainText as error:
+        raise BadCertificate(f"{setting}: {path} cannot be read: {error}") from error
+
+
+def _end_of(certificate: Mapping[str, Any]) -> float:
+    return ssl.cert_time_to_seconds(certificate["notAfter"])
+
+
+def _meet(
+    server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None
+) -> dict[str, Any]:
+    """Let both shake hands in memory; return the server's certificate. Raises SSLError."""
+    there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
+    asking = client.wrap_bio(back, there, server_hostname=host)
+    asked = server.wrap_bio(there, back, server_side=True)
+    ends = [asking, asked]
+    while ends:
+        for end in [*ends]:
+            try:
+                end.do_handshake()
+                ends.remove(end)
+            except ssl.SSLWantReadError:
+                pass
+    certificate = asking.getpeercert()
+    assert certificate is not None
+    return certificate

@@ -1,0 +1,61 @@
+"""The check of a stream's batches on their way into a backup and out of it."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from cute_logger.storage.batches.batch import CHAIN_START
+from cute_logger.storage.errors import IncompleteBatch
+from cute_logger.storage.log.state import Compacted
+from cute_logger.storage.segments.store import parse_all
+
+from .catalog import BadBackup
+
+
+class Link(NamedTuple):
+    """The end that the next batch has to follow; None where it is unknown."""
+
+    next_offset: int | None
+    digest: bytes | None
+
+
+class Chain:
+    """A check that offsets have no gap, and each batch has the digest of the one before."""
+
+    def __init__(self, link: Link) -> None:
+        self.link = link
+
+    @classmethod
+    def from_offset(cls, base_offset: int) -> Chain:
+        """Return a chain that begins at a stream's oldest segment."""
+        return cls(Link(base_offset, None if base_offset else CHAIN_START))
+
+    def take(self, data: bytes, name: str) -> int:
+        """Check the batches that come next, and return where the last whole one ends.
+
+        Raises BadBackup, which calls `data` by `name`.
+        """
+        batches, end, error = parse_all(data)
+        if error is not None and not (batches and isinstance(error, IncompleteBatch)):
+            raise BadBackup(f"{name} is damaged at byte {end}: {error.reason}")
+        for batch in batches:
+            self._follow(Link(batch.base_offset, batch.chain), name)
+            self.link = Link(batch.next_offset, batch.digest())
+        return end
+
+    def skip(self, before: Link, behind: Link, name: str) -> None:
+        """Skip bytes that were checked already, which lead from `before` to `behind`."""
+        self._follow(before, name)
+        self.link = behind
+
+    def end_segment(self, seam: Compacted | None, name: str) -> None:
+        """End a segment; `seam` says what follows one that compaction made."""
+        if seam is not None:
+            self._follow(Link(self.link.next_offset, seam.digest), name)
+            self.link = self.link._replace(digest=seam.bridge)
+
+    def _follow(self, found: Link, name: str) -> None:
+        for wanted, came in zip(self.link, found, strict=True):
+            if None not in (wanted, came) and wanted != came:
+                offset = self.link.next_offset
+                raise BadBackup(f"{name} does not continue what is before offset {offset}")

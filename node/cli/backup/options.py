@@ -1,0 +1,55 @@
+"""Arguments that commands about backups share, and errors in plain words."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+
+from cute_logger.common.moments import Local, moment_text, parse_place
+from cute_logger.storage.errors import FolderLocked, StorageError
+
+from ...requests.names import STREAM_NAME
+from .point_in_time import RestorePoint
+
+url_argument = click.argument("url", metavar="URL")
+
+_EARLIEST_MS = 10**12
+"""The year 2001. A smaller number is a time in seconds, or a date without its dashes."""
+_LATEST_MS = 253_402_200_000_000
+"""The year 9999, the last that a backup's name can have."""
+
+
+@contextmanager
+def told() -> Iterator[None]:
+    """Turn errors about a backup or a folder into one-line messages."""
+    try:
+        yield
+    except FolderLocked as error:
+        raise click.ClickException(f"{error.path}: a node uses this folder") from error
+    except StorageError as error:
+        raise click.ClickException(str(error)) from error
+
+
+class RestorePointType(click.ParamType[RestorePoint]):
+    """A time, or a stream's name and an offset."""
+
+    name = "TIME|STREAM:OFFSET"
+
+    def convert(
+        self, value: str | RestorePoint, param: click.Parameter | None, ctx: click.Context | None
+    ) -> RestorePoint:
+        if isinstance(value, RestorePoint):
+            return value
+        try:
+            timestamp = parse_place(value, Local.ALL)
+        except ValueError as error:
+            stream, _, offset = value.partition(":")
+            if STREAM_NAME.fullmatch(stream) and re.fullmatch("[0-9]{1,18}", offset, re.ASCII):
+                return RestorePoint(stream=stream, offset=int(offset))
+            self.fail(f"{error}, and no offset such as orders:1000", param, ctx)
+        if timestamp < _EARLIEST_MS:
+            self.fail(f"{value!r} is {moment_text(timestamp)}, before any backup", param, ctx)
+        return RestorePoint(min(timestamp, _LATEST_MS))

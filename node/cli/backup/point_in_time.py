@@ -1,0 +1,227 @@
+"""Point-in-time restore: a backup, rolled forward with the records of the next backup.
+
+The earlier backup's state gets the records of all Raft entries up to the restore point. The rest
+stays as it was: groups' offsets, settings, and what was deleted or trimmed since, which is there
+again. A stream cannot go on where the next backup lacks records, because they were trimmed or
+compacted, or the stream deleted: it ends there, and is reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from cute_logger.replication import levels
+from cute_logger.replication.engine.forced_recovery import WRITE_BYTES, write_applied
+from cute_logger.replication.engine.recovery import Recovered
+from cute_logger.replication.model.epochs import Epochs
+from cute_logger.replication.model.partitions import partitions_of, whole_of
+from cute_logger.replication.state.commands import (
+    AddPartitions,
+    AppendBatch,
+    Command,
+    CreateStream,
+    encode_commands,
+)
+from cute_logger.replication.state.dedupe import body_digest, kafka_digest
+from cute_logger.replication.state.machine import StateMachine
+from cute_logger.storage.batches.batch import NO_PRODUCER, Batch
+from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.link import is_link
+from cute_logger.storage.segments.store import parse_all
+
+from .catalog import (
+    Backup,
+    BadBackup,
+    Piece,
+    load,
+    names_in,
+    read_checked,
+    state_of,
+    time_text,
+    with_links_resolved,
+)
+from .location import BackupLocation
+
+
+class RestorePoint(NamedTuple):
+    """The end of a restore: the last time wanted, ms since the Unix epoch, or a stream's first
+    offset that is not wanted."""
+
+    timestamp: int = 0
+    stream: str | None = None
+    offset: int = 0
+
+    def __str__(self) -> str:
+        return f"{self.stream}:{self.offset}" if self.stream else time_text(self.timestamp)
+
+    def is_behind(self, location: BackupLocation, name: str) -> bool:
+        """Return whether everything in the backup `name` lies before this point."""
+        if self.stream is None:
+            return name < f"backups/{time_text(self.timestamp + 1)}"
+        stream = state_of(location, load(location, name)).machine.streams.get(self.stream)
+        return stream is None or stream.next_offset <= self.offset
+
+    def is_before(self, stream: str, batch: Batch) -> bool:
+        if self.stream is None:
+            return batch.timestamp > self.timestamp
+        return self.stream == stream and batch.next_offset > self.offset
+
+
+def around(
+    location: BackupLocation, cluster_id: str, point: RestorePoint
+) -> tuple[Backup, Backup | None]:
+    """Return the cluster's newest backup from before the point, and the next one, if any.
+
+    Raises BadBackup.
+    """
+    later: str | None = None
+    for name in reversed(names_in(location, cluster_id)):
+        if not point.is_behind(location, name):
+            later = name
+        elif later is not None or point.stream is None:
+            return load(location, name), load(location, later) if later is not None else None
+    if later is None and point.stream is not None:
+        raise BadBackup(f"no backup at {location.url} has the record {point}")
+    raise BadBackup(f"{location.url} has no backup from before {point}")
+
+
+class PointInTimeRestore:
+    def __init__(
+        self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
+    ) -> None:
+        self.lacking: set[str] = set()
+        """Names of the streams that may end too early."""
+        self._location = location
+        self._backup = backup
+        self._later = later
+        self._point = point
+        self._then = state_of(location, later).machine
+        self._names = {stream.id: name for name, stream in self._then.streams.items()}
+        new = set(later.pieces) - set(backup.pieces)
+        parsed = [(piece, name) for name in new if (piece := Piece.parse(name)) is not None]
+        self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
+
+    def _has_appends(self, piece: Piece) -> bool:
+        """Return whether the piece is of no side stream, and has its segment's every record."""
+        if piece.stream not in self._names:
+            return False
+        # What compaction made begins anew: the records that it replaced are not known any more.
+        # A settled link has a generation too, but lacks nothing.
+        base_offset, generation = piece.segment
+        row = self._then.streams[self._names[piece.stream]].segments.row_at(base_offset)
+        is_dense = row is not None and row.count == row.end_offset - base_offset
+        return not generation or (is_dense and row is not None and row.name == piece.segment)
+
+    def _batches(self) -> Iterator[tuple[int, Batch, bool]]:
+        """Yield the later backup's batches from after the earlier one, stream by stream.
+
+        With each comes whether it may have come through a link, and so has another chain.
+        """
+        for piece, name in self._pieces:
+            is_settled = piece.segment.generation > 0
+            start = self._then.streams[self._names[piece.stream]].log_start_offset
+            for stored in parse_all(read_checked(self._location, name))[0]:
+                # Compaction merges other batches than Kafka's; a trimmed link has lost its side.
+                is_merged = is_settled and stored.codec != CODEC_KAFKA
+                is_lost = is_link(stored) and stored.next_offset <= start
+                if stored.index > self._backup.index and not (is_merged or is_lost):
+                    for batch in with_links_resolved(self._location, self._later, [stored]):
+                        yield piece.stream, batch, is_settled or is_link(stored)
+
+    def _end(self) -> int | None:
+        """Return the Raft index of the first entry that is not wanted; None if all are."""
+        return min(
+            (
+                batch.index
+                for stream, batch, _ in self._batches()
+                if self._point.is_before(self._names[stream], batch)
+            ),
+            default=None,
+        )
+
+    def append_to(self, recovered: Recovered) -> None:
+        """Append the records up to the restore point. Blocks; raises BadBackup, OSError."""
+        machine, end = recovered.machine, self._end()
+        if end is None and self._point.stream is not None:
+            raise BadBackup(f"no backup has the record {self._point} any more")
+        keys = {
+            (stream.id, appended.first_offset): key
+            for stream in self._then.streams.values()
+            for key, appended in stream.keys.dump()
+        }
+        ids = {stream.id: stream.name for stream in machine.streams.values()}
+        self.lacking = {name for number, name in ids.items() if number not in self._names}
+        unwanted: dict[int, int] = {}
+        """First unwanted offset by stream number."""
+        last = (machine.applied_index, machine.applied_term)
+        rechained: set[int] = set()
+        for number, batch, is_linked in self._batches():
+            if end is not None and batch.index >= end:
+                unwanted.setdefault(number, batch.base_offset)
+                continue
+            if number not in ids:
+                self._create(machine, self._names[number], batch)
+                if self._names[number] not in machine.streams:
+                    continue
+                ids[number] = self._names[number]
+            stream = machine.streams[ids[number]]
+            is_chained = number in rechained or stream.chain == batch.chain
+            if stream.next_offset != batch.base_offset or not is_chained:
+                continue
+            if is_linked:
+                rechained.add(number)
+            key = keys.get((number, batch.base_offset))
+            command = _append(batch, stream.name, key)
+            machine.batch_number = batch.number
+            appended = machine.write(stream, command, batch.index, batch.term)
+            if key is not None:
+                stream.keys.remember(key, appended, machine.log_time)
+            last = max(last, (batch.index, batch.term))
+            if machine.backlog.unwritten_bytes >= WRITE_BYTES:
+                write_applied(recovered)
+        machine.applied_index, machine.applied_term = last
+        for number, name in self._names.items():
+            reached = machine.streams[name].next_offset if number in ids else 0
+            if reached < unwanted.get(number, self._then.streams[name].next_offset):
+                self.lacking.add(name)
+
+    def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
+        """Make a stream that came after the backup, with all partitions that its whole has later.
+
+        An older stream of that name stays as it is, and gets no partitions.
+        """
+        whole, then = whole_of(name), self._then.streams
+        names = partitions_of(then, whole)
+        new = [each for each in names if each not in machine.streams]
+        command: Command
+        if whole in new:
+            command = CreateStream(whole, then[whole].config, batch.timestamp, len(names))
+        elif name in new and machine.streams[whole].id == then[whole].id:
+            command = AddPartitions(whole, len(names), batch.timestamp)
+        else:
+            return
+        machine.apply(batch.index, batch.term, memoryview(encode_commands([command])))
+        if (
+            machine.feature_level >= levels.STREAM_EPOCHS
+        ):  # Kafka's consumers know the records by these epochs
+            for each in new:
+                machine.streams[each].epochs = Epochs(then[each].epochs.forks)
+
+
+def _append(batch: Batch, stream: str, key: str | None) -> AppendBatch:
+    """Return the command that made the batch."""
+    stamp = (batch.producer_id, batch.producer_epoch, batch.sequence)
+    return AppendBatch(
+        stream,
+        bytes(batch.body),
+        batch.count,
+        0,
+        batch.timestamp,
+        batch.max_timestamp,
+        None,
+        None if batch.producer_id == NO_PRODUCER else stamp,
+        key,
+        kafka_digest(batch.count) if batch.codec == CODEC_KAFKA else body_digest(batch.unpacked()),
+        batch.codec,
+    )

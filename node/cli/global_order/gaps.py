@@ -1,0 +1,36 @@
+"""`--skip-gaps`: reads that go on where records were removed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from typing import Any
+
+import click
+
+from cute_logger.client import Page
+from cute_logger.client.errors import OffsetTrimmed
+
+ReadPages = Callable[..., AsyncGenerator[Page, None]]
+
+skip_gaps_option = click.option(
+    "skip_gaps", "--skip-gaps", is_flag=True, help="Go on after records were removed."
+)
+
+
+async def past_gaps(
+    read: ReadPages, stream: str, start: int | None = None, stop: int | None = None, **options: Any
+) -> AsyncGenerator[Page, None]:
+    """Yield the pages of `read` that are kept, and name on stderr what is not."""
+    while True:
+        try:
+            async with aclosing(read(stream, start, stop, **options)) as pages:
+                async for page in pages:
+                    stop = page.high_watermark if stop is None else stop
+                    yield page
+            return
+        except OffsetTrimmed as trimmed:
+            start, options["timestamp"] = trimmed.log_start_offset, None
+            click.echo(f"removed records are skipped: {stream} now begins at {start}", err=True)
+            if options.get("order") == "desc":
+                return

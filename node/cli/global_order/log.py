@@ -1,0 +1,178 @@
+"""Records of the one order, where a pattern stands in the place of a stream's name.
+
+Numbers in `--from` and `--to` are Raft indexes here. Times choose records by their own, which need
+not ascend, so a search for records before a time goes to the end of the order.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+from dataclasses import replace
+from math import inf
+from typing import Any, Literal
+
+import click
+
+from cute_logger.client import AsyncClient, LogPage, Record
+from cute_logger.client.arguments import checked_patterns
+from cute_logger.client.global_order.calls import PAGE_RECORDS
+
+from ..positions import Position
+
+Records = AsyncGenerator[tuple[None, list[Record]], None]
+"""Records as `print_all` takes them; they name their streams themselves."""
+Pages = AsyncGenerator[LogPage, None]
+
+LATER_RECORDS_TOLD = 500_000
+"""Records too late for `--to` after which the user is told why the search is not over."""
+_PAGE_RECORDS_MIN = 1000
+"""Least page size where records are filtered by time."""
+
+
+async def read_order(
+    client: AsyncClient,
+    streams: str,
+    start: Position,
+    stop: Position | None = None,
+    *,
+    last: int | None = None,
+    count_max: int | None = None,
+    is_reverse: bool = False,
+    **options: Any,
+) -> Records:
+    """Yield the records of `[start, stop)`, or the `last` of them; `options` as in `read_log`."""
+    await _tell_of_none(client, streams)
+    if start.offset is not None and start.offset < 0:
+        last = min(-start.offset, last or -start.offset)
+    if last is not None:
+        pages = _pages(client, streams, start, stop, last, order="desc", **options)
+        newest, _ = await _first(pages, last)
+        yield None, newest if is_reverse else newest[::-1]
+        return
+    order = "desc" if is_reverse else "asc"
+    pages = _pages(client, streams, start, stop, count_max or PAGE_RECORDS, order=order, **options)
+    async with aclosing(pages):
+        async for page in pages:
+            yield None, page.records
+
+
+async def tail_order(
+    client: AsyncClient,
+    streams: str,
+    start: Position,
+    last: int | None,
+    key: str | None,
+    on_gap: Literal["skip", "raise"],
+) -> Records:
+    """Yield the records from `start` on, or the `last` ones, and then all that come."""
+    await _tell_of_none(client, streams)
+    options: dict[str, Any] = {"key": key} | _range(start, None)
+    since, end = start.timestamp or -inf, 0
+    if last is not None or (start.offset or 0) < 0:
+        newest, end = await _newest(client, streams, last or -(start.offset or 0), key=key)
+        yield None, newest[::-1]
+        options = {"key": key, "after": end}
+    elif start.timestamp:
+        end = (await client.read_log_page(streams, until=0)).index
+    async with aclosing(client.tail_log_pages(streams, on_gap=on_gap, **options)) as pages:
+        async for page in pages:
+            # What arrives from now on is printed whatever its time.
+            yield (
+                None,
+                [
+                    each
+                    for each in page.records
+                    if (each.index or 0) > end or (each.timestamp or 0) >= since
+                ],
+            )
+
+
+async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
+    """Return the Raft index behind which a group goes on at `position`; a number is that index."""
+    await _tell_of_none(client, streams)
+    if position.timestamp:
+        page = await client.read_log_page(
+            streams, timestamp=position.timestamp, limit=1, consistency="linearizable"
+        )
+        return page.after
+    if (number := position.offset or 0) >= 0:
+        return number
+    newest, end = await _newest(client, streams, -number, consistency="linearizable")
+    return (newest[-1].index or 1) - 1 if newest else end
+
+
+def _range(start: Position, stop: Position | None) -> dict[str, Any]:
+    options: dict[str, Any] = {
+        "after": max(0, (start.offset or 0) - 1),
+        "timestamp": start.timestamp,
+    }
+    if stop is not None and stop.offset is not None:
+        if stop.offset < 0:
+            raise click.UsageError("with a pattern, --to takes a Raft index or a time")
+        options["until"] = max(0, stop.offset - 1)
+    return options
+
+
+async def _pages(
+    client: AsyncClient,
+    streams: str,
+    start: Position,
+    stop: Position | None,
+    size: int,
+    **options: Any,
+) -> Pages:
+    """Yield the records of `[start, stop)` in pages of about `size`."""
+    since = start.timestamp or -inf
+    until = inf if stop is None or stop.timestamp is None else stop.timestamp
+    is_timed = (since, until) != (-inf, inf)
+    size = min(PAGE_RECORDS, max(size, _PAGE_RECORDS_MIN) if is_timed else size)
+    pages = client.read_log_pages(streams, page_records=size, **options, **_range(start, stop))
+    later = 0
+    async with aclosing(pages):
+        async for page in pages:
+            if not is_timed:
+                yield page
+                continue
+            early = [each for each in page.records if (each.timestamp or 0) < until]
+            yield replace(page, records=[each for each in early if (each.timestamp or 0) >= since])
+            before, later = later, later + len(page.records) - len(early)
+            if before < LATER_RECORDS_TOLD <= later:
+                await _tell_of_search(client, streams, int(until))
+
+
+async def _tell_of_search(client: AsyncClient, streams: str, until: int) -> None:
+    sys.stdout.buffer.flush()
+    cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
+    click.echo(
+        "cute: the search goes on among later records, since programs may have given some an"
+        f" earlier time. If none did, `--to {cut}` has the same records, sooner",
+        err=True,
+    )
+
+
+async def _newest(
+    client: AsyncClient, streams: str, count: int, **options: Any
+) -> tuple[list[Record], int]:
+    """Return the `count` newest records, the newest first, and the index that they are as of."""
+    pages = _pages(client, streams, Position(), None, count, order="desc", **options)
+    return await _first(pages, count)
+
+
+async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
+    """Return the first `count` records, and the last Raft index of the pages' range."""
+    records: list[Record] = []
+    end = 0
+    async with aclosing(pages):
+        while len(records) < count and (page := await anext(pages, None)):
+            records += page.records
+            end = max(end, page.until)
+    return records[:count], end
+
+
+async def _tell_of_none(client: AsyncClient, streams: str) -> None:
+    """Name on stderr each name or pattern that means no stream: it may be misspelt."""
+    for each in checked_patterns(streams).split(","):
+        if not (await client.read_log_page(each, until=0)).streams:
+            click.echo(f"cute: no stream matches {each}", err=True)

@@ -1,0 +1,1 @@
+"""`cute import` and `cute export`."""

@@ -1,0 +1,80 @@
+"""`--key-field` and `--time-field`: a record's key and time from the fields of its JSON value."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import click
+import msgspec
+
+from cute_logger.client import Record
+from cute_logger.common.moments import Local, looks_like_seconds, moment_text, parse_moment
+from cute_logger.common.units import shown
+
+from ...nearest import unknown
+from ..positions import has_zone
+
+_OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
+_MS_MIN = 10**9
+"""Times below this, 12 January 1970, come from numbers such as 20260131 or Excel's 46053."""
+
+
+class Fields:
+    """A converter of JSON objects to records. Each kind of note goes to stderr once."""
+
+    def __init__(self, key_field: str | None, time_field: str | None, *, is_rows: bool) -> None:
+        self._key_field = key_field
+        self._time_field = time_field
+        self._unit = "row" if is_rows else "line"
+        self._told: set[str] = set()
+
+    def record_of(self, line: bytes, number: int) -> Record:
+        """Return a record whose value is `line`, unchanged. Raises click.ClickException."""
+        place = f"{self._unit} {number}"
+        try:
+            fields = _OBJECT.decode(line)
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            hint = "; --rows takes CSV, arrays and laid-out JSON" if self._unit == "line" else ""
+            raise click.ClickException(f"{place} is no JSON object{hint}") from error
+        try:
+            return Record(line, self._key(fields, place), timestamp=self._time(fields))
+        except (ValueError, msgspec.DecodeError) as error:
+            raise click.ClickException(f"{place}: {error}") from error
+
+    def _key(self, fields: Mapping[str, msgspec.Raw], place: str) -> bytes | None:
+        if self._key_field is None:
+            return None
+        key = _text(fields, self._key_field)
+        if not key:
+            self._tell("key", f"{self._key_field} is empty in {place}: such records have no key")
+        return key.encode() or None
+
+    def _time(self, fields: Mapping[str, msgspec.Raw]) -> int | None:
+        if self._time_field is None:
+            return None
+        text = _text(fields, self._time_field)
+        ms = parse_moment(text, Local.ALL)
+        is_number = text.strip().isdigit()
+        if is_number and looks_like_seconds(ms):
+            ms *= 1000
+            self._tell("seconds", f"{text} is taken for seconds: {moment_text(ms)}")
+        elif ms < _MS_MIN:
+            raise ValueError(f"{shown(text)} is in early 1970 or before: write 2026-01-31 12:00")
+        elif not (is_number or "zone" in self._told or has_zone(text)):
+            self._tell("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
+        return ms
+
+    def _tell(self, kind: str, text: str) -> None:
+        if kind not in self._told:
+            self._told.add(kind)
+            click.echo(f"cute: {text}", err=True)
+
+
+def _text(fields: Mapping[str, msgspec.Raw], name: str) -> str:
+    """Return a field's string, "" for null, or other JSON as it is written. Raises ValueError."""
+    if name not in fields:
+        raise ValueError(unknown("field", name, fields))
+    raw = bytes(fields[name])
+    if raw.startswith(b'"'):
+        return msgspec.json.decode(raw, type=str)
+    return "" if raw == b"null" else raw.decode()

@@ -1,0 +1,258 @@
+"""Appending records from lines of JSON, without repeating those of an earlier import."""
+
+from __future__ import annotations
+
+import binascii
+import json
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import click
+import msgspec
+import xxhash
+
+from cute_logger.client import AsyncClient, IdempotencyConflict, Record
+from cute_logger.client.protocol.wire import MalformedAnswer, record_from
+from cute_logger.client.record import record_of
+from cute_logger.common.moments import is_doubtful, moment_text, parse_moment
+
+from ..output import Counter
+from ..read_command import partitions_of
+from .other_forms import FIELDS
+
+BATCH_RECORDS = 1000
+BATCH_BYTES = 1 << 20
+HELD_BYTES_MAX = 16 << 20
+"""Limit of the unsent lines of all partitions together."""
+_PARTITION = re.compile(r"@([0-9]{1,9})\Z")
+
+
+class NoRecord(ValueError):
+    """A line is no record; the message says why."""
+
+
+class Importing:
+    """An import. A line that names a partition goes to the target's partition of that number."""
+
+    def __init__(self, client: AsyncClient, stream: str, count_more: Counter) -> None:
+        self._client = client
+        self._stream = stream
+        self._count_more = count_more
+        self._targets: dict[str, _Target] = {}
+        self._partitions: list[str] = []
+        """Names of the target's partitions; empty until a line names one of the source's."""
+        self._source_count = 0
+        """Number of partitions that the source has at least, by the lines so far."""
+        self._held_bytes = 0
+
+    @property
+    def count(self) -> int:
+        """Count of records that are in the stream."""
+        return sum(target.count for target in self._targets.values())
+
+    @property
+    def repeated(self) -> int:
+        """Count of records that an earlier import appended."""
+        return sum(target.repeated for target in self._targets.values())
+
+    @contextmanager
+    def accounted(self) -> Iterator[None]:
+        """Say how many records are in, whatever ends the import too early."""
+        try:
+            yield
+        except BaseException:
+            if self.count:
+                told = f"at least {self.count} records are in; the same input again, from its"
+                told += " beginning, goes on behind the last one"
+                click.echo(f"cute: {told}", err=True)
+            raise
+        if 0 < self._source_count < len(self._partitions):
+            self._tell_of_counts(
+                f"the input has records for the first {self._source_count} only. If its source had"
+                " fewer partitions, Kafka's clients will put some keys elsewhere"
+            )
+
+    @property
+    def has_begun(self) -> bool:
+        return bool(self._targets)
+
+    async def add(self, line: bytes) -> None:
+        """Append the record that stands in a line, with others, once there are enough or `send` is
+        called. Raises NoRecord.
+        """
+        record, said, source = record_in(line)
+        name = self._stream if source is None else await self._partition_for(source)
+        if name not in self._targets:
+            self._targets[name] = _Target(self._client, name, self._count_more)
+        target = self._targets[name]
+        self._held_bytes -= target.size
+        await target.add(record, said, len(line))
+        self._held_bytes += target.size
+        if self._held_bytes >= HELD_BYTES_MAX:
+            await self.send()
+
+    async def send(self) -> None:
+        """Append what was added since the last time."""
+        for target in self._targets.values():
+            await target.send()
+        self._held_bytes = 0
+
+    async def _partition_for(self, source: str) -> str:
+        """Return the target's partition for a record from the stream `source`, such as clicks@2."""
+        if not self._partitions:
+            self._partitions = [name for name, _ in await partitions_of(self._client, self._stream)]
+        found = _PARTITION.search(source)
+        number, count = int(found[1]) if found else 0, len(self._partitions)
+        # The remainder keeps the records of a partition, and so those of a key, together.
+        name = self._partitions[number % count]
+        if number >= count >= self._source_count:
+            rule = "all others" if count == 1 else f"partition N to N modulo {count}"
+            self._tell_of_counts(
+                f"the input has more: its partition {number} goes to {name}, and likewise {rule}."
+                " To keep them apart, import into a stream made with `cute stream create NAME"
+                " --partitions N`"
+            )
+        self._source_count = max(self._source_count, number + 1)
+        return name
+
+    def _tell_of_counts(self, text: str) -> None:
+        count = len(self._partitions)
+        has = "one partition" if count == 1 else f"{count} partitions"
+        click.echo(f"cute: {self._stream} has {has}, and {text}", err=True)
+
+
+class _Target:
+    """The part of an import that goes to one partition.
+
+    Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
+    repeat finds each batch again, even if it ends earlier or later this time: a batch ends when the
+    input pauses or ends.
+    """
+
+    def __init__(self, client: AsyncClient, stream: str, count_more: Counter) -> None:
+        self.count = 0
+        self.repeated = 0
+        self.size = 0
+        """Bytes of the lines that are not sent yet."""
+        self._client = client
+        self._stream = stream
+        self._count_more = count_more
+        self._lines = xxhash.xxh3_128()
+        self._keys: list[str] = []
+        """Idempotency keys of the records in the batch, each made by all lines up to its own."""
+        self._batch: list[Record | bytes | str] = []
+        self._ahead = range(0)
+        """Offsets that an earlier import appended beyond the last record matched so far."""
+
+    async def add(self, record: Record, said: bytes, size: int) -> None:
+        """Add a record whose line has `size` bytes; `said` is that line as `record_in` gives it."""
+        if size >= BATCH_BYTES:  # with others it might exceed the limit of a batch
+            await self.send()
+        self._lines.update(said)
+        self._keys.append(f"import-{self._lines.hexdigest()}")
+        self._batch.append(record)
+        self.size += size
+        if len(self._batch) == BATCH_RECORDS or self.size >= BATCH_BYTES:
+            await self.send()
+
+    async def send(self) -> None:
+        count, size = len(self._batch), self.size
+        await self._append(self._batch, self._keys)
+        self._batch, self._keys, self.size = [], [], 0
+        self.count += count
+        self._count_more(count, size)
+
+    async def _append(self, batch: list[Record | bytes | str], keys: list[str]) -> None:
+        known = await self._alike(batch, self._ahead)
+        self._ahead = self._ahead[known:] if known == len(batch) else range(0)
+        batch, keys = batch[known:], keys[known:]
+        self.repeated += known
+        key = keys[0] if keys else ""
+        while batch:
+            try:
+                receipt = await self._client.produce(self._stream, batch, idempotency_key=key)
+            except IdempotencyConflict:
+                there = await self._client.idempotency_receipt(self._stream, key)
+                offsets = range(there.first_offset, there.first_offset + there.count)
+                known = await self._alike(batch, offsets)
+                if known < min(len(batch), len(offsets)):  # another import began alike
+                    key += f"-{keys[-1]}"
+                    continue
+                self._ahead = offsets[known:]
+                self.repeated += known
+                batch, keys = batch[known:], keys[known:]
+                key = keys[0] if keys else ""
+            else:
+                self.repeated += len(batch) if receipt.duplicate else 0
+                return
+
+    async def _alike(self, batch: list[Record | bytes | str], offsets: range) -> int:
+        """Return how many of the first records are what the stream has at these offsets."""
+        wanted, known = batch[: len(offsets)], 0
+        if not wanted:
+            return 0
+        pages = self._client.read_pages(self._stream, offsets[0], offsets[0] + len(wanted))
+        async for page in pages:
+            for record in page.records:
+                if _content(record) != _content(wanted[known]):
+                    return known
+                known += 1
+        return known
+
+
+def _content(record: Record | bytes | str) -> tuple[object, ...]:
+    assert isinstance(record, Record)
+    return record.key, record.value, *record.header_list
+
+
+def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
+    """Return the record that a line of JSON is, the line as `cute export` would print it, and the
+    partition that it names, if any. Raises NoRecord.
+    """
+    try:
+        shape = json.loads(line)
+        if isinstance(shape, dict):
+            _take_texts(shape, line)
+        said = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
+    except json.JSONDecodeError as error:
+        raise NoRecord(f"its JSON has a mistake at character {error.pos + 1}") from error
+    except (UnicodeError, RecursionError, msgspec.DecodeError) as error:
+        raise NoRecord("it has half a character, or is neither UTF-8 nor JSON") from error
+    if not isinstance(shape, dict):
+        raise NoRecord("an object is wanted")
+    strange = shape.keys() - FIELDS
+    if strange or not shape.keys() & {"value", "value_b64"}:
+        raise NoRecord(f"{min(strange)} is unknown" if strange else "it has no value")
+    source = shape["stream"] if isinstance(shape.get("stream"), str) else None
+    try:
+        if isinstance(shape.get("timestamp"), str):
+            shape["timestamp"] = parse_moment(shape["timestamp"])
+        if "offset" not in shape:
+            _check_time(shape.get("timestamp"))
+        given = record_from(shape)
+        # With its offset it stays a copy, whose headers the client leaves as they are.
+        return msgspec.structs.replace(record_of(given), offset=given.offset), said, source
+    except MalformedAnswer as error:
+        reasons = {binascii.Error: "it has no good base64", AttributeError: "headers are an object"}
+        raise NoRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error
+    except (TypeError, ValueError) as error:
+        raise NoRecord(str(error)) from error
+
+
+def _take_texts(shape: dict[str, object], line: bytes) -> None:
+    """Replace a key or value that is a number, or other JSON, by its text: no digit gets lost."""
+    others = [name for name in ("key", "value") if not isinstance(shape.get(name), str | None)]
+    if others:
+        texts = msgspec.json.decode(line, type=dict[str, msgspec.Raw])
+        shape |= {name: bytes(texts[name]).decode() for name in others}
+
+
+def _check_time(ms: object) -> None:
+    """Raise ValueError for a time that seems to be in seconds.
+
+    Called only for records without an offset: the others come from a stream, with their times.
+    """
+    if isinstance(ms, int) and is_doubtful(ms):
+        wanted = 'ms since 1970 are wanted, or seconds as "@1735045200"'
+        raise ValueError(f"timestamp {ms} is {moment_text(ms)}: {wanted}")

@@ -1,0 +1,120 @@
+"""Records from the lines that `cute produce` reads, with warnings about surprises."""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+import click
+
+from cute_logger.client import Record
+
+from ..lines import retyped
+from .fields import Fields
+from .rows import columns_in
+
+_ESCAPE: Final = re.compile(r"\\(?:[tnr0]|x[0-9a-fA-F]{2})")
+
+
+class LineRecords:
+    """A converter of lines to records, in order. Each warning goes to stderr once."""
+
+    def __init__(
+        self, separator: bytes | None, fields: Fields | None, file: str, *, is_raw: bool
+    ) -> None:
+        """Set up for the input `file`. With `separator` a line is KEY SEPARATOR VALUE, with
+        `fields` a JSON object.
+        """
+        self.forms: list[str] = []
+        """Names of the encodings that were undone in the input; `lines_of` fills it."""
+        self._separator = separator
+        self._fields = fields
+        self._file = file
+        self._is_raw = is_raw
+        self._is_windows: bool | None = None
+        """Whether most of the first lines end with b"\\r\\n" (those within a field of CSV do not);
+        None before the first line."""
+        self._has_return = False
+        """Whether the first carriage return was reported."""
+        self._tells_empty = separator is None and fields is None
+        """Whether empty lines become records, and the first is still to be reported."""
+        self._count = 0
+        self._keyless = 0
+
+    def of(self, lines: list[bytes]) -> list[Record | bytes | str]:
+        if not self._is_raw:
+            lines = self._as_text(lines)
+        if self._separator is not None:
+            return self._split(lines, self._separator)
+        numbered = enumerate(lines, self._count + 1)
+        self._count += len(lines)
+        if self._fields is None:
+            return [*lines]
+        return [self._fields.record_of(line, number) for number, line in numbered if line.strip()]
+
+    def finish(self) -> None:
+        """Report what can be counted only at the end."""
+        if self._keyless > 1:
+            _say(f"{self._keyless} lines had no separator: their records have no key")
+
+    def _as_text(self, lines: list[bytes]) -> list[bytes]:
+        if self._is_windows is None:
+            self._is_windows = sum(line.endswith(b"\r") for line in lines) * 2 > len(lines)
+            self._tell_of_rows(lines)
+            undone = [*self.forms, *(["Windows line ends"] if self._is_windows else [])]
+            if undone:
+                _say(f"records are without what the input has: {', '.join(undone)}; --raw keeps it")
+        if self._is_windows:
+            lines = [line.removesuffix(b"\r") for line in lines]
+        if not self._has_return and b"\r" in b"\n".join(lines):  # ten times as fast as each line
+            self._has_return = True
+            odd = next(index for index, line in enumerate(lines) if b"\r" in line)
+            _say(f"line {self._count + odd + 1} has a carriage return, and so has its record")
+        if self._tells_empty and b"" in lines:
+            self._tells_empty = False
+            _say(f"line {self._count + lines.index(b'') + 1} is empty, and so is its record")
+        return lines
+
+    def _tell_of_rows(self, lines: list[bytes]) -> None:
+        is_named = self._file.lower().endswith((".csv", ".csv.gz"))
+        is_csv = is_named or (
+            len(lines) > 1 and columns_in(lines[0]) and set(b",;\t|") & {*lines[0]} & {*lines[1]}
+        )
+        if is_csv and self._separator is None:
+            command = f"{retyped(self._file, [])} --rows"
+            _say(
+                f"this looks like CSV. A record is a line of it; for one of each row:\n  {command}"
+            )
+
+    def _split(self, lines: list[bytes], separator: bytes) -> list[Record | bytes | str]:
+        records: list[Record | bytes | str] = []
+        for line in lines:
+            self._count += 1
+            key, found, value = line.partition(separator)
+            if found:
+                records.append(Record(value, key=key))
+            elif line.strip():
+                self._keyless += 1
+                if self._keyless == 1:
+                    _say(f"line {self._count} has no separator: its record has no key")
+                records.append(line)
+        return records
+
+
+def separator_of(text: str) -> bytes:
+    """Return what `--key-sep` names: shells pass \\t as two characters. Raises click.UsageError."""
+    separator = os.fsencode(_ESCAPE.sub(lambda found: _unescaped(found[0]), text))
+    if not separator:
+        raise click.UsageError("--key-sep: at least one character is needed")
+    if b"\n" in separator:
+        raise click.UsageError("--key-sep: a newline ends the record, it cannot be within one")
+    return separator
+
+
+def _unescaped(escape: str) -> str:
+    return escape.encode().decode("unicode_escape")
+
+
+def _say(text: str) -> None:
+    click.echo(f"cute: {text}", err=True)

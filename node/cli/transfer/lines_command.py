@@ -1,0 +1,141 @@
+"""`cute export` and `cute import`: a stream's records as lines of JSON, and back.
+
+    {"offset": 7, "timestamp": 1797547605492, "key": "c7", "value": "…", "headers": {"kind": "new"}}
+
+A key or value that is no UTF-8 stands as `key_b64`, `value_b64`. Where `headers` cannot hold all
+that a record has, `header_list` has them.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import aclosing, nullcontext
+from functools import partial
+from itertools import count
+
+import click
+
+from ..connect import connected, is_pattern, json_option, on_loop, server_option
+from ..global_order.gaps import ReadPages, past_gaps, skip_gaps_option
+from ..global_order.log import read_order
+from ..lines import LINE_BYTES_MAX, lines_of, opened, retyped, tell_file
+from ..output import print_json, progress
+from ..positions import LocalPath, Position
+from ..read_command import FORMATS, partitions_of, print_all
+from .importing import Importing, NoRecord
+from .other_forms import PLAIN_TEXT, Form, form_of
+from .rows import rows_of, rows_option
+
+_EXPORTED_BYTES_MAX = 7 * LINE_BYTES_MAX
+"""Upper bound of an exported line: JSON spells a control character in six bytes."""
+_UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
+"""Programs that undo the encodings which `lines_of` understands and other tools do not."""
+
+
+@click.command("export", epilog="Example: cute export orders > orders.jsonl")
+@click.argument("stream")
+@skip_gaps_option
+@server_option
+@on_loop
+async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
+    """Print all records of STREAM as lines of JSON, which `cute import` takes.
+
+    They have offset, key, value, headers and time. Of a stream with several partitions one comes
+    after the other, and lines name theirs. A pattern such as 'orders-*' exports many streams in the
+    order of their commits, and lines name their stream and Raft index.
+    """
+    exported = 0
+    async with connected(server) as client:
+        if is_pattern(stream):
+            on_gap = "skip" if skip_gaps else "raise"
+            found = read_order(
+                client, stream, Position(), consistency="linearizable", on_gap=on_gap
+            )
+            tell_file(await print_all(FORMATS["json"], found))
+            return
+        read: ReadPages = partial(past_gaps, client.read_pages) if skip_gaps else client.read_pages
+        with progress("exported", is_wanted=not sys.stdout.isatty()) as count_more:
+            for name, told_as in await partitions_of(client, stream):
+                async with aclosing(read(name, consistency="linearizable")) as pages:
+                    async for page in pages:
+                        text = FORMATS["json"](page.records, told_as)
+                        sys.stdout.buffer.write(text)
+                        exported += len(page.records)
+                        count_more(len(page.records), len(text))
+    sys.stdout.buffer.flush()
+    tell_file(exported)
+
+
+@click.command("import", epilog="Example: cute import orders orders.jsonl")
+@click.argument("stream")
+@click.argument("file", type=LocalPath(exists=True, dir_okay=False, allow_dash=True), default="-")
+@rows_option
+@server_option
+@json_option
+@on_loop
+async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_json: bool) -> None:
+    """Append the records in FILE (or stdin), as `cute export` prints them, to STREAM.
+
+    They keep key, value, headers and time, and get new offsets. After an import that was broken
+    off give the same command again: what is in already is not appended twice, as long as the
+    stream remembers idempotency keys (a day: dedupe.window.ms).
+
+    A line that names a partition goes to the partition of STREAM with the same number.
+    """
+    forms: list[str] = []
+    async with connected(server) as client:
+        with (
+            opened(file) as descriptor,
+            rows_of(descriptor) if is_rows else nullcontext(descriptor) as source,
+            progress("imported") as count_more,
+        ):
+            importing, numbers = Importing(client, stream, count_more), count(1)
+            found = lines_of(source, forms=forms, has_pauses=True, bytes_max=_EXPORTED_BYTES_MAX)
+            async with aclosing(found) as lines:
+                with importing.accounted():
+                    async for some in lines:
+                        for line, number in zip(map(bytes.strip, some), numbers, strict=False):
+                            if line:
+                                await _add(importing, number, line, some, file, forms, is_rows)
+                        if not some:
+                            await importing.send()
+                    await importing.send()
+    if as_json:
+        told = {"count": importing.count, "repeated": importing.repeated}
+        print_json({"stream": stream, **told})
+    else:
+        print(f"{importing.count} records, {importing.repeated} of them were in already")
+
+
+async def _add(
+    importing: Importing,
+    number: int,
+    line: bytes,
+    text: list[bytes],
+    file: str,
+    forms: list[str],
+    is_rows: bool,
+) -> None:
+    """Import a line, or say what it is and what to type instead. `text` is its context."""
+    is_first = not importing.has_begun
+    try:
+        await importing.add(line)
+    except NoRecord as error:
+        told = f"{'row' if is_rows else 'line'} {number} is no record: "
+        form = form_of(line, is_first=is_first, text=b"\n".join(text))
+        if form is None:
+            raise click.ClickException(f"{told}{error}") from error
+        if not form.command:
+            raise click.ClickException(f"{told}{form.name}") from error
+        if is_rows:  # programs would see the input as it was
+            form = Form(form.name, command="produce")
+        programs = [_UNDOES[each] for each in forms if each in _UNDOES] if form.program else []
+        programs += [form.program] if form.program else []
+        command = retyped(file, programs, ("import", form.command))
+        command += " --rows" if form.is_rows else ""
+        what = "its records" if form.command == "import" else "each value"
+        if form.command == "produce" and form != PLAIN_TEXT:
+            what += ", without a key and with the present time unless you add --key-field NAME"
+            what += " --time-field NAME"
+        told += f"{form.name}. This appends {what}:\n  {command}"
+        raise click.ClickException(told) from error

@@ -1,0 +1,159 @@
+"""`--rows`: rows of CSV, and values of JSON in any layout, as lines of JSON."""
+
+from __future__ import annotations
+
+import codecs
+import csv
+import json
+import os
+import re
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from io import StringIO, TextIOWrapper
+from itertools import chain
+from typing import IO, Final
+
+import click
+
+from cute_logger.common.plain_text import plain
+
+from ..lines import CHUNK_BYTES, LINE_BYTES_MAX
+
+rows_option = click.option(
+    "is_rows",
+    "--rows",
+    is_flag=True,
+    help="Take each row of CSV, whose first line names the columns, or each value of JSON, also of"
+    " an array or laid out, for a line of JSON.",
+)
+
+_SEPARATORS: Final = ",;\t|"
+_NAME: Final = r'(?:"[^"]*"|\w[\w .()/%€&$#-]*)?'
+_HEADING: Final = re.compile(rf"(?=[\w\"]){_NAME}([{_SEPARATORS}]){_NAME}(?:\1{_NAME})*")
+_FOR_EXCEL: Final = re.compile(r'"?sep=(.)"?[\r\n]*')
+"""Excel's line in front of the column names, which names the separator."""
+_BETWEEN: Final = re.compile(r"[ \t\r\n]*")
+_BETWEEN_ELEMENTS: Final = re.compile(r"[ \t\r\n,]*")
+_LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
+"""A line end inside a value; it is never inside a string."""
+
+
+@contextmanager
+def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) -> Iterator[int]:
+    """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
+
+    All input is read first, so that a mistake far down ends the command before anything is sent.
+    `check` is called with each line and its number, from 1, to find more mistakes.
+
+    Raises OSError, NoPlainText, and click.ClickException.
+    """
+    from tempfile import TemporaryFile  # every command would pay for it
+
+    with TemporaryFile() as saved, TemporaryFile() as lines:
+        encoding = _save(source, saved)
+        text = TextIOWrapper(saved, encoding, newline="")
+        try:
+            for number, row in enumerate(map(str.encode, _rows(text)), 1):
+                if check is not None:
+                    check(row, number)
+                lines.write(row + b"\n")
+        except UnicodeError as error:
+            raise click.ClickException("the input is neither UTF-8 nor windows-1252") from error
+        lines.seek(0)
+        yield lines.fileno()
+
+
+def first_value(text: bytes) -> object:
+    """Return the first value of JSON in any layout; None if `text` does not have all of it."""
+    try:
+        return json.loads(next(_values(StringIO(text.decode(errors="replace")))))
+    except (click.ClickException, StopIteration):
+        return None
+
+
+def columns_in(line: bytes) -> list[str]:
+    """Return the names of columns in a line that seems to be the first one of CSV, or nothing."""
+    try:
+        text = line.decode()
+    except UnicodeDecodeError:
+        text = line.decode("cp1252", "replace")
+    found = _HEADING.fullmatch(text.strip("\r"))
+    return next(csv.reader([found[0]], delimiter=found[1])) if found else []
+
+
+def _save(source: int, saved: IO[bytes]) -> str:
+    """Copy the text in `source`; return its encoding."""
+    encoding, decoder = "utf-8", codecs.getincrementaldecoder("utf-8")()
+    chunks = plain(iter(lambda: os.read(source, CHUNK_BYTES), b""))
+    for chunk in chain(filter(None, chunks), [b""]):
+        saved.write(chunk)
+        if encoding == "utf-8":
+            try:
+                decoder.decode(chunk, final=not chunk)
+            except UnicodeDecodeError:
+                encoding = "cp1252"
+                click.echo("cute: the input is not UTF-8, and taken for windows-1252", err=True)
+    saved.seek(0)
+    return encoding
+
+
+def _rows(text: IO[str]) -> Iterator[str]:
+    beginning = text.read(CHUNK_BYTES).lstrip()
+    text.seek(0)
+    return _values(text) if beginning.startswith(("{", "[")) else _csv_rows(text)
+
+
+def _values(text: IO[str]) -> Iterator[str]:
+    """Yield each value, those of an array one by one, as it stands there, but in one line."""
+    decode = json.JSONDecoder().raw_decode
+    part, at, count = "", 0, 0
+    is_array = is_all = False
+    while True:
+        between = _BETWEEN_ELEMENTS if is_array else _BETWEEN
+        at = between.match(part, at).end()  # type: ignore[union-attr]  # matches nothing, too
+        sign = part[at : at + 1]
+        if sign == ("]" if is_array else "["):
+            is_array, at = not is_array, at + 1
+            continue
+        try:
+            end = decode(part, at)[1] if sign else len(part)
+        except (ValueError, RecursionError):
+            end = len(part)
+        if end < len(part):  # a number at the end may go on
+            count += 1
+            yield _LINE_END.sub("", part[at:end])
+            at = end
+        elif is_all and not sign and not is_array:
+            return
+        elif is_all or len(part) - at > LINE_BYTES_MAX:
+            reason = (
+                "is no JSON, or longer than 16 MiB" if sign else "is missing: the array is open"
+            )
+            raise click.ClickException(f"value {count + 1} {reason}")
+        else:
+            more = text.read(max(CHUNK_BYTES, len(part) - at))
+            part, at, is_all = part[at:] + (more or "\n"), 0, not more
+
+
+def _csv_rows(text: IO[str]) -> Iterator[str]:
+    first = text.readline(CHUNK_BYTES)
+    if named := _FOR_EXCEL.fullmatch(first):
+        separator = named[1]
+    else:
+        separator = max(_SEPARATORS, key=re.sub('"[^"]*"', "", first).count)
+        text.seek(0)
+    csv.field_size_limit(LINE_BYTES_MAX)
+    rows = csv.reader(text, delimiter=separator, strict=True)
+    try:
+        heading = next(rows, [])
+        names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
+        if twice := [name for name in names if names.count(name) > 1]:
+            raise click.ClickException(f"two columns have the name {twice[0]!r}: rename one")
+        for row in rows:
+            if len(row) > len(names):
+                told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
+                raise click.ClickException(f"{told}, and the first line names {len(names)}")
+            if any(row):  # Excel saves rows that were once used as `;;;`
+                yield json.dumps(dict(zip(names, row, strict=False)), ensure_ascii=False)
+    except csv.Error as error:
+        raise click.ClickException(f"line {rows.line_num} is no CSV: {error}") from error

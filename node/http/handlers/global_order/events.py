@@ -1,0 +1,152 @@
+"""Reads of the one order that stay open, as server-sent events or lines of JSON.
+
+    record      {stream, id, index, offset, timestamp, key, value, headers}
+    gap         {stream, id, through, at, why}: records that were removed before they were sent
+    heartbeat   {next}: at the beginning, and while no record comes
+    error       a problem; the last event
+
+A server-sent event's `id` is a Raft index up to which everything was sent. So only the last record
+of an entry has one, and a client that lost its connection within an entry gets that entry again.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Iterator
+from typing import Final
+
+import msgspec
+from aiohttp import web
+
+from cute_logger.common.units import KiB
+from cute_logger.node.requests.admission.turns import PAGE_US
+from cute_logger.node.requests.problems import Problem, invalid
+from cute_logger.node.requests.reads.log_pages import LogPage, Range, gaps_of, read_log_page
+from cute_logger.node.requests.reads.log_query import LogQuery
+
+from ...request import Request
+from ..events import PAGE_RECORDS, OpenRead, answer_open, weight_of
+from .forms import LogGap, text_records
+
+_PAGE_BYTES: Final = 256 * KiB
+_EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
+
+_to_json = msgspec.json.Encoder().encode
+
+
+class LogHeartbeat(msgspec.Struct):
+    """The place of an open read of the one order, sent at its start and while no record comes."""
+
+    next: int
+    """Raft index up to which every record was sent, did not match, or is gone."""
+
+
+def resumed(request: Request, query: LogQuery) -> LogQuery:
+    """Return the query with `Last-Event-ID` as its `after`. Raises Problem `invalid_request`."""
+    if query.order == "desc":
+        raise invalid("order", "a stream of events goes upward only")
+    given = request.headers.get("Last-Event-ID")
+    if given is None:
+        return query
+    if not _EVENT_ID.fullmatch(given):
+        raise invalid("Last-Event-ID", "wanted a Raft index")
+    # A time such as -10m has moved on since the first request.
+    return msgspec.structs.replace(query, after=int(given), timestamp=msgspec.UNSET)
+
+
+async def follow_log(
+    request: Request, query: LogQuery, wanted: Range, media_type: str
+) -> web.StreamResponse:
+    """Answer with a stream of events; `wait_ms` is ignored. Raises as `answer_open` does."""
+    return await answer_open(request, LogEvents(request, query, wanted, media_type))
+
+
+class LogEvents(OpenRead):
+    """One open read of the one order. Its position is the Raft index up to which all was sent."""
+
+    def __init__(self, request: Request, query: LogQuery, wanted: Range, media_type: str) -> None:
+        super().__init__(request, query.limit, media_type, wanted.after, wanted.until)
+        self._is_sse = media_type == "text/event-stream"
+        self._within = wanted.within
+        self._query = msgspec.structs.replace(
+            query, within="", limit=PAGE_RECORDS, max_bytes=min(query.max_bytes, _PAGE_BYTES)
+        )
+        self._began = 0 if query.after else self._context.live_replica().reads.order.applied_index
+        """For a reader without a place, the Raft index up to which removals are no gaps."""
+        self._told: set[tuple[str | None, int]] = set()
+        """The gaps that lie ahead and were sent: their streams' ids, and their ends."""
+
+    @property
+    def feed_key(self) -> Hashable:
+        query, token = self._query, self.request.caller.token
+        rights = None if token is None else (token.role, *token.streams)
+        filters = query.key, frozenset(query.headers.items()), query.from_time, query.to_time
+        return self._encode, query.streams, filters, rights
+
+    async def _step(self) -> bool:
+        context, caller = self._context, self.request.caller
+        if self._beat_in_s and context.live_replica().reads.order.applied_index < self._end:
+            await self.wait(self.position, self._beat_in_s)
+        await context.turns.take(self.request.slot.share, PAGE_US)
+        query = msgspec.structs.replace(self._query, limit=min(self._records_left, PAGE_RECORDS))
+        wanted = Range(self.position, self._end, self._within)
+        try:
+            page = await read_log_page(context, caller, query, wanted)
+        except Problem as problem:
+            if problem.code != "throttled":
+                raise
+        else:
+            try:
+                await self._send_gaps(wanted)
+                await self._write_all(self._records(page), weight_of(page))
+            finally:
+                context.answers.give_back(page.held_bytes)
+            self.position, self._within = page.next, page.within
+            self._records_left -= page.count
+            if page.within is not None:
+                self._records_left = max(1, self._records_left)  # the entry is sent whole
+            return not page.has_more
+        await self._wait_in_line()
+        return False
+
+    async def _send_gaps(self, wanted: Range) -> None:
+        gaps = await gaps_of(self._context, self.request.caller, self._query, wanted)
+        told, self._told = self._told, {(gap.id, gap.through) for gap in gaps}
+        await self._write_all(
+            self._event("gap", LogGap(*gap))
+            for gap in gaps
+            if gap.at > self._began and (gap.id, gap.through) not in told
+        )
+
+    def _records(self, page: LogPage) -> Iterator[bytes]:
+        indexes = [piece.part.index for piece in page.pieces]
+        indexes.append(-1 if page.within is None else page.within.entry)
+        for piece, following in zip(page.pieces, indexes[1:], strict=True):
+            for number, record in enumerate(text_records(piece), 1):
+                ends_entry = number == len(piece.records) and following != record.index
+                yield self._event("record", record, record.index if ends_entry else None)
+
+    def _event(self, kind: str, fields: msgspec.Struct, index: int | None = None) -> bytes:
+        if not self._is_sse:
+            return b'{"event":"%b",%b\n' % (kind.encode(), _to_json(fields)[1:])
+        event = b"event: %b\ndata: %b\n\n" % (kind.encode(), _to_json(fields))
+        return event if index is None else b"id: %d\n%b" % (index, event)
+
+    # ---- as the source of a feed
+
+    def heartbeat(self, position: int) -> bytes:
+        return self._event("heartbeat", LogHeartbeat(position), position)
+
+    async def wait(self, position: int, timeout_s: float) -> None:
+        await self._context.live_replica().reads.order.wait(
+            self._query.patterns, position, timeout_s
+        )
+
+    async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
+        context, caller, wanted = self._context, self.request.caller, Range(position, end)
+        page = await read_log_page(context, caller, self._query, wanted)
+        context.answers.give_back(page.held_bytes)
+        events = await self._joined(self._records(page), page) if page.within is None else None
+        if events is None or await gaps_of(context, caller, self._query, wanted):
+            return None
+        return events, page.next

@@ -1,0 +1,124 @@
+"""The forms of a page of the one order: records in JSON or msgpack, or whole batches' bodies.
+
+`application/vnd.cute.log` is msgpack with the fields of the other forms, but for `records`:
+
+    names    [[stream, id], …]
+    parts    [[number in `names`, index, number of the batch in its entry, base offset, timestamp,
+               [[key, value, headers, timestamp, offset less the base offset], …]], …]
+
+The rows are a batch's body as it is stored (`storage/batches/record.py`), so they ascend also where
+the parts descend; without a fifth item their offsets ascend by one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, Generic, Literal, TypeVar
+
+import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import astuple
+
+from cute_logger.node.requests.reads.log_pages import Piece
+from cute_logger.node.requests.reads.pages import PackedRecord, TextRecord, as_packed, as_text
+
+LOG: Final = "application/vnd.cute.log"
+
+
+class TextLogRecord(TextRecord, frozen=True, gc=False):
+    """A record of the one order in JSON."""
+
+    stream: str
+    id: str
+    """Id of the stream."""
+    index: int
+    """Raft index of the entry that appended the record; an entry may have many."""
+
+
+class PackedLogRecord(PackedRecord, frozen=True, gc=False, kw_only=True):
+    """A record of the one order in msgpack."""
+
+    stream: str
+    id: str
+    """Id of the stream."""
+    index: int
+    """Raft index of the entry that appended the record; an entry may have many."""
+
+
+class LogGap(msgspec.Struct):
+    """Records behind `after` that were removed; some may lie beyond `until`."""
+
+    stream: str | None
+    """Name of their stream; null if `why` is `forgotten`."""
+    id: str | None
+    """Id of that stream."""
+    through: int
+    """Raft index of the newest of them. The gap is told until `after` has reached it."""
+    at: int
+    """Raft index of the entry that removed them."""
+    why: Literal["trim", "deleted", "forgotten"]
+    """`trim`: by hand or by retention. `deleted`: with their stream. `forgotten`: with streams that
+    were deleted so long ago that it is not known whether they would match."""
+
+
+R = TypeVar("R", bound=TextLogRecord | PackedLogRecord)
+
+
+class LogPage(msgspec.Struct, Generic[R]):
+    """A page of the one order."""
+
+    records: Sequence[R]
+    next: int
+    """The `after` of the next read, at any node; with `order=desc` its `until`."""
+    more: bool
+    """True if the page ends before the range does, as far as this node has applied it."""
+    within: str | UnsetType
+    """The `within` of the next read; only if the page ends in the middle of an entry."""
+    gaps: list[LogGap]
+    """Records behind `after` that no page will have, since they were removed."""
+    after: int
+    """The entry behind which the range begins, also if it was given as a time."""
+    until: int
+    """The last entry of the range, as far as this node has applied it."""
+    streams: int
+    """Number of streams that match, and that the token may read."""
+    index: int
+    term: int
+    lag_ms: int
+
+
+def text_records(piece: Piece, *, is_down: bool = False) -> Iterator[TextLogRecord]:
+    place = piece.part.stream.name, piece.part.stream.identity, piece.part.index
+    for record in reversed(piece.records) if is_down else piece.records:
+        yield TextLogRecord(*astuple(as_text(record)), *place)  # type: ignore[call-arg]  # mypy cannot count them
+
+
+def packed_records(piece: Piece, *, is_down: bool = False) -> Iterator[PackedLogRecord]:
+    stream, index = piece.part.stream, piece.part.index
+    for record in reversed(piece.records) if is_down else piece.records:
+        fields = astuple(as_packed(record))
+        yield PackedLogRecord(*fields, stream=stream.name, id=stream.identity, index=index)
+
+
+def with_bodies(page: LogPage[Any], pieces: Sequence[Piece]) -> bytes:
+    """Return `application/vnd.cute.log`; `page` has no records."""
+    numbers: dict[int, int] = {}
+    names: list[tuple[str, str]] = []
+    parts: list[tuple[int, int, int, int, int, object]] = []
+    for part, records, body in pieces:
+        stream, batch = part.stream, part.batch
+        number = numbers.setdefault(stream.id, len(numbers))
+        if number == len(names):
+            names.append((stream.name, stream.identity))
+        base = batch.base_offset
+        rows: object
+        if body is not None:
+            rows = msgspec.Raw(body)
+        else:
+            rows = [
+                (each.key, each.value, each.headers or None, each.timestamp, each.offset - base)
+                for each in records
+            ]
+        parts.append((number, part.index, part.number, base, batch.timestamp, rows))
+    fields = msgspec.structs.asdict(page) | {"names": names, "parts": parts, "records": UNSET}
+    return msgspec.msgpack.encode({name: at for name, at in fields.items() if at is not UNSET})

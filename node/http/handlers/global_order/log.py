@@ -1,0 +1,153 @@
+"""The one order: the records of many streams, in the order in which they were committed."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from itertools import islice
+from typing import Any
+
+from aiohttp import web
+from msgspec import UNSET
+
+from cute_logger.node.requests.admission.turns import PAGE_US
+from cute_logger.node.requests.reads import log_pages
+from cute_logger.node.requests.reads.freshness import (
+    LEVEL_TIMEOUT_S,
+    before_refusing,
+    check_lag,
+    reach_index,
+)
+from cute_logger.node.requests.reads.log_pages import (
+    Range,
+    gaps_of,
+    range_of,
+    read_log_page,
+    streams_of,
+)
+from cute_logger.node.requests.reads.log_query import LogQuery
+from cute_logger.replication.api.decoder import INLINE_WEIGHT, headers_weight
+from cute_logger.replication.errors import NotReady
+
+from ...answers import accepted, deliver, deliver_records, prefers_msgpack
+from ...bodies import JSON, MSGPACK
+from ...request import Request, reach_level, waiting
+from ..events import stream_type
+from ..records import SLICE_RECORDS
+from .events import follow_log, resumed
+from .forms import LOG, LogGap, LogPage, packed_records, text_records, with_bodies
+
+
+async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
+    """Read many streams in the order in which their records were committed, or follow them.
+
+    The next read goes on with `after` set to this one's `next`, at any node. Pages end between Raft
+    entries, so a transaction is never split. With `Accept: text/event-stream` or
+    `application/x-ndjson` the answer stays open, with the events `record`, `gap`, `heartbeat` and,
+    as the last one, `error`.
+    """
+    context, media_type = request.context, stream_type(request)
+    for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
+        request.caller.check("read", stream=name)
+    if media_type is not None:
+        query = resumed(request, query)
+    await _catch_up(request, query)
+    await context.turns.take(request.slot.share, PAGE_US)
+    wanted = await range_of(context, request.caller, query)
+    if media_type is not None:
+        return await follow_log(request, query, wanted, media_type)
+    as_bodies = _prefers_bodies(request)
+    page = await _page_or_wait(request, query, wanted, as_bodies)
+    try:
+        described = _describe(request, page, wanted)
+        check_lag(query, described.lag_ms)
+        # Written out here: its bytes are counted until the client has them.
+        if as_bodies:
+            encode = partial(with_bodies, described, page.pieces)
+            body = await context.live_replica().reads.decoder.run(page.scanned_bytes // 4, encode)
+            response = web.Response(body=body, content_type=LOG)
+            await deliver(request, response)
+        else:
+            with context.converting(query.streams):
+                described.records = await _records(request, query, page)
+            response = await deliver_records(request, described, page.held_bytes)
+    finally:
+        context.answers.give_back(page.held_bytes)
+    return response
+
+
+async def _catch_up(request: Request, query: LogQuery) -> None:
+    """Return once this node has every entry that the query names, if the cluster has it."""
+    context = request.context
+    await reach_level(request, query)
+    reads, within = context.live_replica().reads, query.place_within
+    seen = max(query.min_index, 0 if within is None else within.entry)
+    if reads.order.applied_index < seen:
+        with waiting(request):
+            await reach_index(context, seen)
+    try:
+        streams_of(context, request.caller, query)
+    except NotReady:
+        await before_refusing(context)  # the feature level may have just been raised
+    if reads.order.applied_index < (query.until_index or 0):
+        # The range may end beyond the cluster's log, but not merely beyond this node's copy.
+        await reads.barrier(timeout_s=LEVEL_TIMEOUT_S)
+
+
+async def _page_or_wait(
+    request: Request, query: LogQuery, wanted: Range, as_bodies: bool
+) -> log_pages.LogPage:
+    """Return the first page; if the order ends before there is a record or a gap, wait for one."""
+    context, caller, loop = request.context, request.caller, asyncio.get_running_loop()
+    deadline = loop.time() + query.wait_ms / 1000
+    # A reader without a place wants what is kept: only what goes while it waits is a gap to it.
+    is_new = not query.after
+    while True:
+        page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
+        try:
+            page.gaps = [] if is_new else await gaps_of(context, caller, query, wanted)
+        except BaseException:
+            context.answers.give_back(page.held_bytes)
+            raise
+        left_s = deadline - loop.time()
+        if page.count or page.gaps or page.has_more or page.next >= wanted.until or left_s <= 0:
+            return page
+        context.answers.give_back(page.held_bytes)
+        wanted, is_new = Range(page.next, wanted.until), False
+        with waiting(request):
+            await context.live_replica().reads.order.wait(query.patterns, page.next, left_s)
+
+
+def _describe(request: Request, page: log_pages.LogPage, wanted: Range) -> LogPage[Any]:
+    status = request.context.live_replica().status
+    return LogPage(
+        records=[],
+        next=page.next,
+        more=page.has_more,
+        within=UNSET if page.within is None else ".".join(map(str, page.within)),
+        gaps=[LogGap(*gap) for gap in page.gaps],
+        after=wanted.after,
+        until=min(wanted.until, page.applied_index),
+        streams=page.streams,
+        index=page.applied_index,
+        term=status.term,
+        lag_ms=status.lag_ms,
+    )
+
+
+async def _records(request: Request, query: LogQuery, page: log_pages.LogPage) -> list[Any]:
+    convert = packed_records if prefers_msgpack(request) else text_records
+    is_down, decoder = query.order == "desc", request.context.live_replica().reads.decoder
+    converted = (each for piece in page.pieces for each in convert(piece, is_down=is_down))
+    if (weight := headers_weight(page.records)) > INLINE_WEIGHT:
+        return await decoder.run(weight, partial(list, converted))
+    records: list[Any] = [*islice(converted, SLICE_RECORDS)]
+    while more := [*islice(converted, SLICE_RECORDS)]:
+        records += more
+        await asyncio.sleep(0)
+    return records
+
+
+def _prefers_bodies(request: Request) -> bool:
+    weights = accepted(request.headers.get("Accept", ""))
+    return 0 < weights.get(LOG, 0) >= max(weights.get(JSON, 0), weights.get(MSGPACK, 0))

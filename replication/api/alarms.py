@@ -1,0 +1,126 @@
+"""Alarms in the node's log: when a trouble begins, once a minute while it lasts, and at its end.
+
+Each line has the reason, the address, and the runbook that repairs it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from ..model.cluster_status import ClusterStatus, NodeStatus
+from ..runtime import clock
+from ..streams.compaction.settling import NoRoom
+
+logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the released name
+
+LOOK_S = 1.0
+PATIENCE_S = 2.0
+"""Time that a trouble has to last: an election, a planned transfer or a start is over sooner."""
+REMIND_S = 60.0
+CLOCK_OFF_MS = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class Trouble:
+    event: str
+    runbook: str
+    facts: dict[str, object]
+    node: str | None = None
+    """Id of the node concerned, if it is a single one."""
+
+
+@dataclass(slots=True)
+class Lasting:
+    trouble: Trouble
+    since: float
+    tell_at: float
+    is_told: bool = False
+
+
+class Alarms:
+    def __init__(self) -> None:
+        self._lasting: dict[tuple[str, str | None], Lasting] = {}
+
+    def look(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
+        """Log the troubles that are due and those that have ended; called every `LOOK_S`."""
+        now = clock.now()
+        present = [*troubles(status), *_room_troubles(status.node, no_room)]
+        found = {(trouble.event, trouble.node): trouble for trouble in present}
+        for key in self._lasting.keys() - found.keys():
+            lasting = self._lasting.pop(key)
+            if lasting.is_told:
+                self._tell(logging.INFO, f"over: {lasting.trouble.event}", lasting, now)
+        for key, trouble in found.items():
+            lasting = self._lasting.setdefault(key, Lasting(trouble, now, now + PATIENCE_S))
+            lasting.trouble = trouble
+            if now >= lasting.tell_at:
+                lasting.tell_at, lasting.is_told = now + REMIND_S, True
+                self._tell(logging.WARNING, trouble.event, lasting, now)
+
+    def _tell(self, level: int, event: str, lasting: Lasting, now: float) -> None:
+        trouble = lasting.trouble
+        node = {} if trouble.node is None else {"node": trouble.node}
+        runbook = f"docs/runbooks/{trouble.runbook}.md"
+        extra = {**node, **trouble.facts, "for_s": int(now - lasting.since), "runbook": runbook}
+        logger.log(level, event, extra=extra)
+
+
+def troubles(status: ClusterStatus) -> Iterator[Trouble]:
+    """Yield everything that is wrong at this moment."""
+    if status.fenced_by is not None:
+        yield Trouble("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
+        return
+    for name, cluster_id in status.other_clusters.items():
+        yield Trouble("a node is of another cluster", "two-clusters", {"cluster": cluster_id}, name)
+    nodes = {node.id: node for node in status.nodes}
+    me, leader = nodes.get(status.node), nodes.get(status.leader or "")
+    if leader is None and status.waits_for:
+        heard = [node.id for node in status.nodes if node.connected]
+        facts: dict[str, object] = {"heard": heard, "waits_for": status.waits_for}
+        if status.cluster_id is None:
+            yield Trouble("the cluster is waiting to bootstrap", "first-start", facts)
+            return
+        yield Trouble("nobody leads", "no-leader", facts)
+    for node in status.nodes:
+        if not node.connected:
+            yield Trouble("a node is not heard", "peer-down", {"address": node.raft}, node.id)
+    if me is not None:
+        yield from _own_troubles(status, me, leader)
+    for limit in status.limits if status.leader == status.node else ():
+        facts = {"limit": limit.name, "used": limit.used, "reason": limit.detail}
+        yield Trouble(f"a limit is near: {limit.name}", "limits", facts)
+
+
+def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
+    if no_room is None:
+        return
+    facts: dict[str, object] = {
+        "stream": no_room.stream,
+        "needed_bytes": no_room.needed_bytes,
+        "free_bytes": no_room.free_bytes,
+    }
+    yield Trouble("a large transaction waits for room", "disk-short", facts, node)
+    if no_room.holds_up_apply:
+        yield Trouble("applies nothing until there is room", "disk-short", facts, node)
+
+
+def _own_troubles(
+    status: ClusterStatus, me: NodeStatus, leader: NodeStatus | None
+) -> Iterator[Trouble]:
+    short = {node.id: node.disk_free_bytes for node in status.nodes if node.disk_is_short}
+    voters = [node for node in status.nodes if node.role == "voter"]
+    roomy = sum(node.connected and node.id not in short for node in voters)
+    if me == leader and short and (2 * roomy <= len(voters) or me.id in short):
+        yield Trouble("appends are refused: disks are short", "disk-short", {"free_bytes": short})
+    elif me.id in short:
+        yield Trouble("the disk is short", "disk-short", {"free_bytes": me.disk_free_bytes}, me.id)
+    if abs(me.clock_offset_ms or 0) > CLOCK_OFF_MS:
+        facts: dict[str, object] = {"ahead_ms": me.clock_offset_ms}
+        yield Trouble("the clock differs from the majority's", "clock-off", facts, me.id)
+    theirs, ours = leader.settings if leader is not None else None, me.settings or {}
+    differ = {name: [ours.get(name), value] for name, value in (theirs or {}).items()}
+    differ = {name: values for name, values in differ.items() if values[0] != values[1]}
+    if differ:
+        yield Trouble("settings differ from the leader's", "settings", {"settings": differ}, me.id)

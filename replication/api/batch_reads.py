@@ -1,0 +1,157 @@
+"""Reads of batches: from memory, else from the streams' files, repaired where damaged."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, TypeVar
+
+from ...storage.batches.batch import Batch
+from ...storage.errors import DamagedBatch, OffsetOutOfRange
+from ..engine.engine import Engine
+from ..errors import Unreadable, check_range
+from ..runtime.runtime import WorkerThread
+from ..runtime.together import Together
+from ..state.machine import StateMachine
+from ..state.stream import Stream
+from ..streams.disk.stream_files import StreamFiles
+
+T = TypeVar("T")
+
+REPAIR_S = 3.0
+"""Time that a reader waits for damaged bytes to be repaired."""
+
+
+class BatchReads:
+    def __init__(self) -> None:
+        self._engine: Engine
+        self._machine: StateMachine
+        self._files: StreamFiles
+        self._together: Together
+
+    def attach(self, engine: Engine) -> None:
+        """Read from this engine's state and files from now on."""
+        self._engine = engine
+        self._machine = engine.machine
+        self._files = engine.recovered.stream_files
+        self._together = Together(engine.runtime, WorkerThread.STREAMS)
+
+    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return whole batches from the one that holds `offset`: one, or as many as fit
+        `bytes_max`.
+
+        Empty at the high watermark, or if the stream is gone. Raises OffsetTrimmed, Unreadable.
+        """
+        found = await self._some(stream, offset, bytes_max)
+        while found and stream.has_link_edge(found[-1].next_offset):
+            room = bytes_max - sum(batch.size for batch in found)
+            more = await self._some(stream, found[-1].next_offset, room) if room > 0 else []
+            if not more or more[0].size > room:
+                break
+            found = found + more
+        return found
+
+    async def _some(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, but only up to where a link begins or ends."""
+        if offset >= stream.next_offset:
+            return []
+        recent = self._machine.recent.read(stream.id, offset, bytes_max)
+        if recent is not None:
+            return recent
+        swaps = self._machine.recent.swaps
+        found = await self.from_files(
+            stream, offset, lambda: self._files.read(stream.id, offset, bytes_max)
+        )
+        self._keep(stream, found, swaps)
+        return self._machine.recent.filled(stream.id, found, bytes_max) if found else found
+
+    def _keep(self, stream: Stream, found: list[Batch], swaps: int) -> None:
+        if self._machine.streams.get(stream.name) is stream:
+            self._machine.recent.keep(stream.id, found, swaps)
+
+    async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
+        """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
+        deadline = asyncio.get_running_loop().time() + REPAIR_S
+        if self._machine.backlog.has_unwritten_link:
+            self._engine.background.persistence.write_now()  # ahead of the read, on its thread
+        while True:
+            try:
+                return await self.run(job)
+            except OffsetOutOfRange:
+                # Trimmed meanwhile: apply moves the start before the files do.
+                check_offset(stream, offset)
+                raise
+            except DamagedBatch as damage:
+                if not await self._repaired(stream.id, damage, deadline):
+                    raise self._unreadable(stream, offset, damage) from damage
+
+    def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
+        copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
+        offset = offset if damage.side else damage.offset  # a side has offsets of its own
+        found = ", ".join(f"{node}'s is {what}" for node, what in copies.items())
+        return Unreadable(
+            f"the records of {stream.name} at offset {offset} are damaged here;"
+            f" of the copies {found or 'there is none'}",
+            reason="damaged",
+            stream=stream.name,
+            offset=offset,
+        )
+
+    async def _repaired(self, stream_id: int, damage: DamagedBatch, deadline: float) -> bool:
+        """Report the damage, and return whether it was repaired by `deadline`."""
+        answer: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._engine.background.repairs.report(stream_id, damage, partial(resolve, answer))
+        try:
+            async with asyncio.timeout_at(deadline):
+                return await answer
+        except TimeoutError:
+            return False
+
+    async def run(self, job: Callable[[], T]) -> T:
+        """Run `job` on the streams' worker thread."""
+        result: asyncio.Future[T] = asyncio.get_running_loop().create_future()
+
+        def done(future: Future[T]) -> None:
+            if result.done():
+                return
+            error = future.exception()
+            if error is not None:
+                result.set_exception(error)
+            else:
+                result.set_result(future.result())
+
+        self._engine.runtime.run(WorkerThread.STREAMS, job, done)
+        return await result
+
+    async def run_together(self, job: Callable[[], T]) -> T:
+        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+        return await self._together.run(job)
+
+    @property
+    def swaps(self) -> int:
+        """Number of times that compaction has replaced a file."""
+        return self._machine.recent.swaps
+
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, if it is in memory; else nothing."""
+        return self._machine.recent.read(stream.id, offset, bytes_max) or []
+
+    def read_file(self, stream: Stream, offset: int) -> list[Batch]:
+        """Return the batch that holds `offset`, if a file has it; on the streams' worker thread.
+
+        Raises OffsetOutOfRange, DamagedBatch.
+        """
+        return self._files.read(stream.id, offset, 1)
+
+
+def check_offset(stream: Stream, offset: int) -> None:
+    """Raise OffsetTrimmed or BeyondHighWatermark unless a read may begin at `offset`."""
+    check_range(offset, stream.log_start_offset, stream.next_offset)
+
+
+def resolve(waiter: asyncio.Future[Any], result: Any = None) -> None:
+    """Give `waiter` its result, unless it has one or was cancelled."""
+    if not waiter.done():
+        waiter.set_result(result)

@@ -1,0 +1,279 @@
+"""The leader's first check of an append's conditions; `engine/guards.py` says why it is exact."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
+from typing import Final
+
+from .. import levels
+from ..engine.engine import Engine
+from ..engine.guards import (
+    AppendCondition,
+    Guard,
+    Verdict,
+    Watch,
+    check_failed,
+    condition_failed,
+    unproven,
+)
+from ..engine.matching import Excluded
+from ..errors import (
+    ConditionFailed,
+    InvalidRequest,
+    NotReady,
+    Refused,
+    ReplicationError,
+    unknown_stream,
+)
+from ..model.partitions import partition_name, partitions_of, whole_of
+from ..model.types import AskedItems, AskedTerm, NoRecord
+from ..state.commands import AppendBatch, Command, Transact
+from ..state.index_definitions import BTREE
+from ..state.machine import StateMachine
+from ..state.stream import Stream
+from ..streams.search.query import Query, Term
+from ..streams.search.searches import Searches
+
+PARTITION_VALUES_MAX: Final = 20_000
+"""Values that one command's conditions look up in partitions other than the first."""
+_QUICK_CHECKS: Final = 32
+"""Conditions that need no search between two yields to the event loop."""
+_SHARED_BYTES: Final = range(4 << 10, 8 << 20)
+_SHARED_BATCHES_MAX: Final = 1024
+"""Stored size and batches of a stream's unindexed end that guards match together."""
+
+
+async def guard_of(
+    machine: StateMachine,
+    searches: Searches,
+    command: AppendBatch | Transact,
+    conditions: Sequence[AppendCondition],
+    *,
+    knows_all: Callable[[], bool],
+) -> Guard:
+    """Check the conditions against the applied records, and return a guard for the later ones.
+
+    Raises ConditionFailed, UnknownStream, and what a search raises: final unless the command is a
+    repeat.
+    """
+    watches: dict[str, Watch] = {}
+    try:
+        checks = _watched(machine, searches, conditions, watches)
+        has_searched = False
+        for number, (watch, query, excluded) in enumerate(checks, 1):
+            if has_searched or number % _QUICK_CHECKS == 0:
+                await asyncio.sleep(0)
+            stream = watch.stream
+            start = searches.skip_on_loop(stream, query, range(excluded.start, watch.checked_to))
+            if has_searched := start < watch.checked_to:
+                unindexed = max(start, searches.covered(query))
+                if unindexed < watch.checked_to and _is_shared(machine, stream, unindexed):
+                    watch.checked_to = unindexed
+                found = await searches.first_match(stream, query, range(start, watch.checked_to))
+                if found is not None:
+                    raise condition_failed(stream.name, found, excluded.part_index)
+    except ReplicationError:
+        raise
+    except Exception as error:
+        raise check_failed(", ".join(watches), error, None) from error
+    return Guard(command, [*watches.values()], machine, knows_all=knows_all)
+
+
+def guard_at_once(
+    machine: StateMachine,
+    searches: Searches,
+    command: AppendBatch,
+    conditions: Sequence[AppendCondition],
+    *,
+    knows_all: Callable[[], bool],
+) -> Guard | None:
+    """Return what `guard_of` does; None where that may have to wait, or refuse."""
+    watches: dict[str, Watch] = {}
+    try:
+        for watch, query, excluded in _watched(machine, searches, conditions, watches):
+            applied = range(excluded.start, watch.checked_to)
+            if (
+                len(watches) > 1
+                or searches.skip_on_loop(watch.stream, query, applied) < applied.stop
+            ):
+                return None
+    except Exception:  # `guard_of` meets it again, and reports it
+        return None
+    return Guard(command, [*watches.values()], machine, knows_all=knows_all)
+
+
+def _is_shared(machine: StateMachine, stream: Stream, start: int) -> bool:
+    """Return whether to leave the records from `start` on to the guard.
+
+    During a bulk load the indexes lag, and each command's own search would decode the same batches.
+    """
+    size, is_compressed = 0, False
+    for batch in islice(reversed(machine.recent.of(stream.id)), _SHARED_BATCHES_MAX):
+        size, is_compressed = size + batch.size, is_compressed or batch.codec != 0
+        if not batch.count or size >= _SHARED_BYTES.stop:  # a link has no records in memory
+            return False
+        if batch.base_offset <= start:
+            return is_compressed or size in _SHARED_BYTES
+    return False
+
+
+def _watched(
+    machine: StateMachine,
+    searches: Searches,
+    conditions: Sequence[AppendCondition],
+    watches: dict[str, Watch],
+) -> Iterator[tuple[Watch, Query, Excluded]]:
+    """Add the conditions to `watches`, by stream; yield each for the check below `checked_to`."""
+
+    def watch_of(name: str) -> Watch:
+        if name not in watches:
+            if name not in machine.streams:
+                raise unknown_stream(name)
+            watches[name] = Watch(machine.streams[name])
+        return watches[name]
+
+    values_left = PARTITION_VALUES_MAX
+    for name, condition, part_index in conditions:
+        first = watch_of(name)
+        if condition.is_query:
+            check_query_level(machine)
+        if (refusal := _unreached(first.stream, condition, part_index)) is not None:
+            raise refusal
+        if not condition.items:
+            continue
+        query = searches.query(
+            first.stream, condition.items, start=condition.after + 1
+        ).as_condition()
+        excluded = first.add(Excluded(query, condition.after + 1, part_index))
+        yield first, query, excluded
+        # An offset, an id and a name such as `orders@1` each belong to one partition.
+        if condition.after >= 0 or condition.stream_id is not None or name != whole_of(name):
+            continue
+        others = partitions_of(machine.streams, name)[1:]
+        first.next_partition = first.next_partition or partition_name(name, len(others) + 1)
+        if others and (values_left := values_left - len(others) * _value_count(condition)) < 0:
+            raise InvalidRequest(
+                f"the conditions exceed {PARTITION_VALUES_MAX} values in all partitions of {name}",
+                field="if",
+            )
+        for other in map(watch_of, others):
+            items = _renamed(condition.items, first, other.stream)
+            same = (
+                _unindexed(query)
+                if items is None
+                else searches.query(other.stream, items).as_condition()
+            )
+            yield other, same, other.add(Excluded(same, 0, part_index))
+
+
+def _value_count(condition: NoRecord) -> int:
+    return sum(len(term.values) for item in condition.items for term in item) or 1
+
+
+def _renamed(items: AskedItems, first: Watch, partition: Stream) -> AskedItems | None:
+    """Return the query in terms of another partition's indexes; None if one is missing there."""
+    btrees_last = sorted(partition.indexes.items(), key=lambda each: each[1].kind == BTREE)
+    by_source = {index.on: name for name, index in btrees_last}
+    names: dict[str | None, str | None] = {None: None}
+    names |= {name: by_source[it.on] for name, it in first.indexes.items() if it.on in by_source}
+    if any(term.index not in names for item in items for term in item):
+        return None
+    return [[AskedTerm(names[term.index], term.values) for term in item] for item in items]
+
+
+def _unindexed(query: Query) -> Query:
+    """Return a query for the same records that scans, and so works on any stream."""
+    return Query([[Term(term.source, term.values) for term in item] for item in query.items])
+
+
+def unreached(machine: StateMachine, conditions: Sequence[AppendCondition]) -> Refused | None:
+    """Return the refusal of a condition on an offset or id that its stream lacks, if any.
+
+    It is final only once this node has applied all that is committed: a follower may be ahead.
+    """
+    for name, condition, part_index in conditions:
+        stream = machine.streams.get(name)
+        if stream is not None and (refusal := _unreached(stream, condition, part_index)):
+            return refusal
+    return None
+
+
+def _unreached(stream: Stream, condition: NoRecord, part_index: int | None) -> Refused | None:
+    if condition.stream_id not in (None, stream.identity):
+        detail = (
+            f"the condition is about stream {condition.stream_id}, but {stream.name} is"
+            f" {stream.identity}: it was created again or restored, or it is another stream"
+        )
+        return unproven(detail, part_index, id=stream.identity)
+    if condition.after < stream.next_offset:
+        return None
+    detail = (
+        f"the condition names offset {condition.after}, which stream {stream.name} has not"
+        f" reached: its next offset is {stream.next_offset}"
+    )
+    return unproven(detail, part_index, high_watermark=stream.next_offset)
+
+
+class Confirmed:
+    """A refusal without an entry, given once a majority has confirmed that this node leads.
+
+    A leader that was deposed and does not know it would refuse by an old state. So would one that
+    has not applied everything that is committed.
+    """
+
+    def __init__(
+        self, engine: Engine, refusal: Callable[[], Refused | None], otherwise: Verdict
+    ) -> None:
+        """`otherwise` is the verdict without a majority, or if `refusal` returns None by then."""
+        self._engine = engine
+        self._refusal = refusal
+        self._otherwise = otherwise
+        self._is_confirmed: bool | None = None
+        self._index = 0
+        engine.read_barrier(self._answered)
+
+    def _answered(self, index: int | None) -> None:
+        self._is_confirmed = index is not None
+        self._index = index or 0
+        self._engine.pump()
+
+    def judge(self) -> Refused | Verdict:
+        """Return the fate of a command that repeats nothing."""
+        if self._is_confirmed is None or self._engine.machine.applied_index < self._index:
+            return Verdict.WAIT
+        refusal = self._refusal() if self._is_confirmed else None
+        return refusal or self._otherwise
+
+
+def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
+    """Return the refusal that apply would give, if it is for an offset that has been passed."""
+    refusal: Refused | None = None
+    if isinstance(command, AppendBatch) and _is_passed(machine, command):
+        stream = machine.streams[command.stream]
+        refusal = stream.refusal_of(command, stream.next_offset)
+    elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
+        refusal = machine.refusal_of_transaction(command, machine.applied_term)
+        # An earlier part may rely on a command that is still under way.
+        at = refusal.facts.get("part_index") if refusal is not None else None
+        if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):
+            return None
+    is_ruled_out = isinstance(refusal, ConditionFailed) and machine.repeat_of(command) is None
+    return refusal if is_ruled_out else None
+
+
+def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
+    if append.if_offset is None:
+        return False
+    stream = machine.streams.get(append.stream)
+    return stream is not None and append.if_offset < stream.next_offset
+
+
+def check_query_level(machine: StateMachine) -> None:
+    """Raise NotReady until all members know queries and indexes on arrays (feature level 6)."""
+    if machine.feature_level < levels.QUERIES:
+        raise NotReady(
+            "a member of the cluster runs an older build, which knows neither queries nor indexes"
+            " on arrays"
+        )

@@ -1,0 +1,253 @@
+"""Consumer groups: their offsets, leases and transactions."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import AsyncIterator, Sequence
+from itertools import islice
+from typing import cast
+
+import msgspec
+import xxhash
+from msgspec.structs import replace
+
+from ...storage.batches.codec import CODEC_KAFKA
+from .. import levels
+from ..engine.clocks import Clocks
+from ..engine.engine import Engine
+from ..engine.guards import AppendCondition
+from ..errors import BatchTooLarge, InvalidRequest, NotReady
+from ..model.patterns import is_order
+from ..model.rosters import Committer
+from ..model.types import (
+    CommitReceipt,
+    DoneJobs,
+    GroupInfo,
+    GroupPosition,
+    LeaseGrant,
+    OffsetCommit,
+    Transaction,
+    TransactionReceipt,
+)
+from ..state.commands import (
+    AcquireLease,
+    AppendBatch,
+    CommitOffset,
+    DeleteGroup,
+    ForgetOffset,
+    ReleaseLease,
+    Transact,
+)
+from ..state.global_order.positions import with_lag
+from ..state.groups import describe, unknown_group
+from ..state.machine import StateMachine
+from ..state.positions import Position, rows_of
+from ..state.stream import Stream, stream_number
+from ..streams.global_order.order import check_order_level
+from .reads import Reads
+from .writes import Writes, batch_of, check_kafka_level
+
+AT_A_TIME = 2_000
+"""Positions handled between two turns of the event loop."""
+
+
+class Groups:
+    """Offsets, leases and transactions. The writes among them also raise the errors of `Writes`."""
+
+    def __init__(self, writes: Writes, reads: Reads) -> None:
+        self._writes = writes
+        self._reads = reads
+        self._machine: StateMachine
+        self._clocks: Clocks
+
+    def attach(self, engine: Engine) -> None:
+        self._machine, self._clocks = engine.machine, engine.clocks
+
+    # ---- reads, on any node
+
+    def names(self) -> list[str]:
+        """Return the names of all groups, sorted. Raises NotReady."""
+        self._reads.check_synced()
+        return self._machine.groups.names()
+
+    async def all(self) -> AsyncIterator[list[GroupInfo]]:
+        """Yield all groups by name, in parts so as not to hold up the loop. Raises NotReady."""
+        self._reads.check_synced()
+        found: dict[str, list[tuple[str, Position]]] = {}
+        rows = rows_of(self._machine.groups.position_table.dump())
+        while some := list(islice(rows, AT_A_TIME)):
+            for group, stream, position in some:
+                found.setdefault(group, []).append((stream, position))
+            await asyncio.sleep(0)
+        names = iter(sorted(found))
+        while part := list(islice(names, AT_A_TIME // 10)):
+            yield [self._described(name, sorted(found.pop(name))) for name in part]
+            await asyncio.sleep(0)
+
+    def info(self, name: str) -> GroupInfo:
+        """Return a group with its position in every stream. Raises UnknownGroup."""
+        self._reads.check_synced()
+        positions = self._machine.groups.positions(name)
+        if not positions:
+            raise unknown_group(name)
+        return self._described(name, positions)
+
+    def _described(self, name: str, positions: list[tuple[str, Position]]) -> GroupInfo:
+        return GroupInfo(
+            name,
+            [
+                self._describe(name, found, position)
+                for stream, position in positions
+                if (found := self._machine.positioned(stream)) is not None
+            ],
+        )
+
+    def _describe(self, group: str, stream: Stream, position: Position | None) -> GroupPosition:
+        machine, now = self._machine, self._clocks.log_ms()
+        found = describe(machine.groups, group, stream, position, now, machine.applied_index)
+        return with_lag(found, self._reads.order.last_index) if is_order(stream.name) else found
+
+    def position(self, group: str, stream: str) -> GroupPosition:
+        """Return a position, with `offset` None before a commit. UnknownStream, UnknownGroup."""
+        self._reads.check_synced()
+        found = self._machine.positioned(stream) or self._reads.find(stream)
+        table = self._machine.groups
+        if group not in table:
+            raise unknown_group(group)
+        return self._describe(group, found, table.find(group, stream))
+
+    # ---- writes, on the leader
+
+    async def commit_offset(
+        self, commit: OffsetCommit, committer: Committer | None = None, *, timeout_s: float
+    ) -> CommitReceipt:
+        """Commit a group's offset; the same commit twice is as good as once.
+
+        Raises UnknownStream, LeaseLost, ConditionFailed (back, under a lease),
+        BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records);
+        StaleMember for a `committer`, which counts from feature level 6 on.
+        """
+        command = replace(self.command_of(commit), committer=committer)
+        return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
+
+    def _with_lag(self, receipt: CommitReceipt) -> CommitReceipt:
+        if not is_order(receipt.stream):
+            return receipt
+        return with_lag(receipt, self._reads.order.last_index)
+
+    @property
+    def keeps_negative_offsets(self) -> bool:
+        return self._machine.feature_level >= levels.NEGATIVE_OFFSETS
+
+    async def acquire_lease(
+        self, group: str, stream: str, member: str, ttl_ms: int, *, timeout_s: float
+    ) -> LeaseGrant:
+        """Take or renew the lease on a group's position. UnknownStream, LeaseLost."""
+        if is_order(stream):
+            check_order_level(self._machine)
+        command = AcquireLease(group, stream, member, ttl_ms, self._writes.wall_ms())
+        return cast("LeaseGrant", await self._writes.call(command, timeout_s))
+
+    async def release_lease(
+        self, group: str, stream: str, *, lease: int | None, member: str | None, timeout_s: float
+    ) -> None:
+        """End the lease that has this number, or this member. UnknownStream, LeaseLost."""
+        command = ReleaseLease(group, stream, lease, member, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s)
+
+    async def delete(self, name: str, *, timeout_s: float) -> None:
+        """Forget a group. UnknownGroup; LeaseLost while it has a lease or a Kafka consumer."""
+        await self._writes.call(DeleteGroup(name, self._writes.wall_ms()), timeout_s)
+
+    async def forget_offset(self, group: str, stream: str, *, timeout_s: float) -> None:
+        """Forget a group's position in a stream, if any. Raises LeaseLost while it is leased."""
+        check_kafka_level(self._machine)
+        await self._writes.call(ForgetOffset(group, stream, self._writes.wall_ms()), timeout_s)
+
+    async def transact(self, transaction: Transaction, *, timeout_s: float) -> TransactionReceipt:
+        """Carry out all parts or none; a refusal's `part` and `part_index` name the culprit.
+
+        Raises what `append` and `commit_offset` raise; IdempotencyConflict for a batch whose
+        producer sequence was appended before; LeaseLost for a job that is done, or another's.
+        """
+        if transaction.jobs:
+            check_jobs_level(self._machine)
+        body_bytes = sum(len(append.body) for append in transaction.appends)
+        if body_bytes > (limit := self._writes.append_bytes_max):
+            raise BatchTooLarge(f"appends of {body_bytes} bytes in all", limit_bytes=limit)
+        if transaction.producer is not None or any(
+            append.codec == CODEC_KAFKA for append in transaction.appends
+        ):
+            check_kafka_level(self._machine)
+        now_ms = self._writes.wall_ms()
+        appends = [batch_of(append, now_ms, None) for append in transaction.appends]
+        commits = [self.command_of(commit) for commit in transaction.commits]
+        command = Transact(
+            appends,
+            commits,
+            transaction.idempotency_key,
+            transaction_digest(appends, commits, transaction.jobs),
+            now_ms,
+            list(transaction.jobs),
+            transaction.producer,
+        )
+        conditions = [
+            AppendCondition(append.stream, condition, at)
+            for at, append in enumerate(transaction.appends)
+            for condition in append.conditions
+        ]
+        done = await self._writes.call_if(command, body_bytes, conditions, timeout_s)
+        receipt = cast("TransactionReceipt", done)
+        if any(is_order(commit.stream) for commit in commits):
+            return dataclasses.replace(receipt, commits=[*map(self._with_lag, receipt.commits)])
+        return receipt
+
+    def command_of(self, commit: OffsetCommit) -> CommitOffset:
+        """Build the command; below feature level 2, raise StreamReplaced in apply's place."""
+        if is_order(commit.stream):
+            check_order_level(self._machine)
+        stream_id = None
+        if (
+            commit.stream_id is not None
+            and self._machine.feature_level >= levels.STREAM_IDS_IN_COMMITS
+        ):
+            stream_id = stream_number(commit.stream_id, self._machine.cluster_id)
+        elif commit.stream_id is not None:
+            self._reads.find(commit.stream, commit.stream_id)
+        if commit.offset < 0 and not (commit.may_be_ahead and self.keeps_negative_offsets):
+            raise InvalidRequest(f"offset {commit.offset} is negative", field="offset")
+        now_ms = self._writes.wall_ms()
+        if commit.metadata or commit.leader_epoch is not None or commit.may_be_ahead:
+            check_kafka_level(self._machine)
+        return CommitOffset(
+            commit.group,
+            commit.stream,
+            commit.offset,
+            commit.lease,
+            now_ms,
+            stream_id,
+            commit.metadata,
+            commit.leader_epoch,
+            commit.may_be_ahead,
+        )
+
+
+def check_jobs_level(machine: StateMachine) -> None:
+    """Raise NotReady until all members know jobs (feature level 4)."""
+    if machine.feature_level < levels.JOBS:
+        raise NotReady("a member of the cluster runs an older build, which knows no workers")
+
+
+def transaction_digest(
+    appends: list[AppendBatch], commits: list[CommitOffset], jobs: Sequence[DoneJobs] = ()
+) -> bytes:
+    """Return the digest that tells a repeat from another transaction under the same key."""
+    # Leases and conditions are left out: a repeat after a restart has a newer lease.
+    parts: list[object] = [
+        [(append.stream, append.digest) for append in appends],
+        [(commit.group, commit.stream, commit.offset) for commit in commits],
+    ]
+    if jobs:
+        parts.append([(done.group, done.stream, done.offsets) for done in jobs])
+    return xxhash.xxh3_128_digest(msgspec.msgpack.encode(parts))

@@ -1,0 +1,137 @@
+"""Transactions of Kafka's producers whose parts the replicated state holds (feature level 6)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from .. import levels
+from ..engine.background import Background
+from ..engine.engine import Engine
+from ..errors import DiskFull, LimitReached, Refused, Throttled
+from ..levels import NEWEST_LEVEL
+from ..model.limits import LIMITS, refusal
+from ..model.rosters import Committer
+from ..model.types import Append, OffsetCommit
+from ..state.commands import AppendBatch, EndTransaction, HoldBatch, HoldOffsets, Part, RefuseParts
+from ..state.machine import StateMachine
+from .groups import Groups
+from .writes import Writes, batch_of
+
+_DETAIL_CHARS_MAX = 500
+
+
+class HeldTransactions:
+    """The leader's calls. The writes among them raise the errors of `Producers`; parts also
+    ProducerExpired if their transaction is lost, and TransactionEnded if it has failed.
+    """
+
+    def __init__(self, writes: Writes, groups: Groups) -> None:
+        self._writes = writes
+        self._groups = groups
+        self._machine: StateMachine
+        self._background: Background
+
+    def attach(self, engine: Engine) -> None:
+        self._machine = engine.machine
+        self._background = engine.background
+
+    @property
+    def are_kept(self) -> bool:
+        """True once all members of the cluster know these commands."""
+        return self._machine.feature_level >= levels.KAFKA_TRANSACTIONS
+
+    def is_lost(self, producer: tuple[int, int]) -> bool:
+        """Return whether the producer has to abort, because its transaction's parts are gone."""
+        return self._machine.held.is_lost(producer)
+
+    def failure(self, producer: tuple[int, int]) -> tuple[int, str] | None:
+        """Return Kafka's error code and text with which the open transaction has failed, if any."""
+        held = self._machine.held.by_producer.get(producer[0])
+        return held.failure if held is not None else None
+
+    def knows(self, producer: tuple[int, int]) -> bool:
+        """Return whether the producer is neither forgotten nor fenced."""
+        return not isinstance(self._machine.producers.transaction(producer), Refused)
+
+    def had_parts(self, producer: tuple[int, int]) -> bool | None:
+        """Return whether a known producer sent a part since its last end; None after a restore."""
+        return self._machine.producers[producer[0]].has_parts
+
+    def offsets(self) -> set[tuple[str, str]]:
+        """Return the (group, stream) pairs in which an open transaction will commit an offset."""
+        return self._machine.held.offsets()
+
+    async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
+        """Open a transaction without parts, unless one is open."""
+        await self.hold_offsets(producer, [], None, timeout_s=timeout_s)
+
+    async def hold(
+        self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float
+    ) -> None:
+        """Hold a batch; a repeat is no error. Raises an append's errors, and LimitReached."""
+        now_ms = self._writes.wall_ms()
+        batch = batch_of(append, now_ms, None)
+        if (refused := self._refusal_of_room(producer[0], batch)) is not None:
+            raise refused
+        command = HoldBatch(producer, sequence, batch, now_ms)
+        await self._writes.call(command, timeout_s, body_bytes=len(append.body))
+
+    def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
+        """Judge a batch by the side streams. These differ between nodes, so apply cannot."""
+        held, sides = self._machine.held, self._machine.sides
+        if not held.goes_aside(producer_id, batch):
+            return None
+        own, most = held.asides_of(producer_id), LIMITS["kafka_sides"].most
+        if batch.stream not in own and len(sides) >= most:
+            if len(own) >= most:
+                return refusal("kafka_sides", NEWEST_LEVEL, {}, LimitReached)
+            # If open transactions have them all, none may be able to end: the widest goes on.
+            widths = {number: len(each.asides) for number, each in held.by_producer.items()}
+            if sum(widths.values()) < most or max(widths, key=widths.__getitem__) != producer_id:
+                return refusal("kafka_sides", NEWEST_LEVEL, {}, Throttled)
+        # Settling writes the bytes once more before their side goes.
+        if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
+            detail = "too little room on the disks to settle large transactions"
+            return DiskFull(detail, free_bytes=self._background.capacity.free_bytes)
+        return None
+
+    async def hold_offsets(
+        self,
+        producer: tuple[int, int],
+        commits: Sequence[OffsetCommit],
+        committer: Committer | None,
+        *,
+        timeout_s: float,
+    ) -> None:
+        """Hold all of the offsets or none. Raises StaleMember, LimitReached."""
+        parts = [replace(self._groups.command_of(each), committer=committer) for each in commits]
+        size = sum(len(each.metadata) for each in commits)
+        command = HoldOffsets(producer, parts, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s, body_bytes=size)
+
+    async def refuse(
+        self,
+        producer: tuple[int, int],
+        parts: list[Part],
+        error: tuple[int, str],
+        *,
+        is_final: bool,
+        timeout_s: float,
+    ) -> None:
+        """Note refused parts, with Kafka's error code and text; `is_final`: none comes again."""
+        error = error[0], error[1][:_DETAIL_CHARS_MAX]
+        command = RefuseParts(producer, parts, error, is_final, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s)
+
+    async def end(
+        self, producer: tuple[int, int], *, commits: bool, is_begun: bool, timeout_s: float
+    ) -> None:
+        """Commit or abort; a repeat is no error. `is_begun`: it may be one without parts.
+
+        Raises TransactionEnded if it ended the other way, is lost, or lacks a refused part; and the
+        refusals of `Groups.transact`, after which it is lost.
+        """
+        command = EndTransaction(producer, commits, is_begun, self._writes.wall_ms())
+        await self._writes.call(command, timeout_s)

@@ -1,0 +1,257 @@
+"""Secondary indexes: their definitions, and searches in them."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+
+from ...storage.batches.record import StoredRecord
+from ..engine.engine import Engine
+from ..errors import unknown_index
+from ..model.types import ReadResult, StreamInfo
+from ..state.commands import CreateIndex, DropIndex
+from ..state.index_definitions import IndexInfo, refusal_to_replace
+from ..streams.indexes.indexer import Indexer
+from ..streams.indexes.tree_content import find_source
+from ..streams.search.cursors import unpack_cursor
+from ..streams.search.parts import FilterCounts, Page
+from ..streams.search.query_pages import AskedQuery, query_page
+from ..streams.search.terms import Asked, Terms
+from .conditions import check_query_level
+from .reads import Reads, lag_ms
+from .writes import Writes
+
+
+@dataclass(frozen=True, slots=True)
+class SearchResult:
+    """One page of a search's results."""
+
+    records: list[StoredRecord]
+    cursor: str | None
+    """Cursor of the next page; None on the last one."""
+    coverage: float
+    """Share of the stream's records that the secondary index covers on this node, 0 to 1."""
+    id: str
+    """The stream's id."""
+    log_start_offset: int
+    high_watermark: int
+    index: int
+    """Raft index that this node had applied when the search began."""
+    term: int
+    lag_ms: int
+    types: dict[str, str]
+    """The type that each of `eq`, `ge` and `lt` was taken for."""
+
+
+@dataclass(frozen=True, slots=True)
+class KeyRead:
+    """One page of a key's records."""
+
+    result: ReadResult
+    """The stream as it was when the read began; none of its batches."""
+    records: list[StoredRecord]
+    size: int
+    """Bytes of the records' keys, values and headers."""
+    next_offset: int
+
+
+class Indexes:
+    def __init__(self, writes: Writes, reads: Reads) -> None:
+        self._writes = writes
+        self._reads = reads
+        self._engine: Engine
+        self._indexer: Indexer
+
+    def attach(self, engine: Engine) -> None:
+        self._engine = engine
+        self._indexer = engine.background.indexer
+
+    # ---- definitions
+
+    async def create(
+        self,
+        stream: str,
+        name: str,
+        kind: str,
+        on: str,
+        *,
+        replaces: bool = False,
+        timeout_s: float,
+    ) -> tuple[IndexInfo, bool]:
+        """Create a secondary index; return it, and True if there was none of that name.
+
+        One on something else is replaced only with `replaces`: conditions may rely on it. Raises
+        UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
+        """
+        found = self._engine.machine.streams.get(stream)
+        known = found.indexes.get(name) if found is not None else None
+        # Apply checks it only from feature level 6 on.
+        if not replaces and (refusal := refusal_to_replace(stream, name, known, on)) is not None:
+            raise refusal
+        # An older leader would find nothing in it, and let every condition hold.
+        if find_source(on).is_array and (known is None or known.on != on):
+            check_query_level(self._engine.machine)
+        command = CreateIndex(stream, name, kind, on, self._writes.wall_ms(), replaces)
+        definition, created = await self._writes.call(command, timeout_s)
+        return self._indexer.describe(stream, name, definition), created
+
+    async def drop(self, stream: str, name: str, *, timeout_s: float) -> None:
+        """Drop a secondary index. Raises UnknownStream, UnknownIndex, errors of `Writes`."""
+        await self._writes.call(DropIndex(stream, name, self._writes.wall_ms()), timeout_s)
+
+    def info(self, stream: str, name: str) -> IndexInfo:
+        """Return a secondary index as this node has it. Raises UnknownStream, UnknownIndex."""
+        found = self._reads.find(stream)
+        if name not in found.indexes:
+            raise unknown_index(stream, name)
+        return self._indexer.describe(stream, name, found.indexes[name])
+
+    def of_stream(self, stream: str) -> list[IndexInfo]:
+        """Return a stream's secondary indexes, by name. Raises UnknownStream."""
+        found = self._reads.find(stream)
+        return [
+            self._indexer.describe(stream, name, found.indexes[name])
+            for name in sorted(found.indexes)
+        ]
+
+    def all(self) -> list[tuple[str, IndexInfo]]:
+        """Return the secondary indexes of all streams, even before this node has caught up."""
+        return [
+            (stream.name, self._indexer.describe(stream.name, name, definition))
+            for stream in self._engine.machine.streams.values()
+            for name, definition in stream.indexes.items()
+        ]
+
+    # ---- searches
+
+    @property
+    def filter_counts(self) -> FilterCounts:
+        return self._reads.searches.counts
+
+    @staticmethod
+    def cursor_index(cursor: str) -> int:
+        """Return the Raft index that a node has to apply to go on at `cursor`. BadSearch."""
+        return unpack_cursor(cursor).applied_index
+
+    async def search(
+        self,
+        stream: str,
+        index: str,
+        asked: Asked,
+        *,
+        limit: int,
+        bytes_max: int,
+        cursor: str | None = None,
+    ) -> SearchResult:
+        """Return one page of the records that `index` finds, in a committed prefix like `read`.
+
+        Raises UnknownStream, UnknownIndex, BadSearch, NotReady.
+        """
+        found, core = self._reads.find(stream), self._engine.core
+        applied_index = core.applied_index()
+        high_watermark = found.next_offset
+        records, next_cursor = await self._reads.searches.search(
+            found,
+            index,
+            asked,
+            limit=limit,
+            bytes_max=bytes_max,
+            cursor=cursor,
+            applied_index=applied_index,
+        )
+        info = self.info(stream, index)
+        return SearchResult(
+            records,
+            next_cursor,
+            info.coverage,
+            found.identity,
+            found.oldest_offset,
+            high_watermark,
+            applied_index,
+            core.term(),
+            lag_ms(core),
+            Terms(asked, find_source(info.on)).types(),
+        )
+
+    async def query(
+        self, stream: str, asked: AskedQuery, *, limit: int, bytes_max: int, cursor: str | None
+    ) -> SearchResult:
+        """Return one page of the records that match a query, as of the first page.
+
+        Raises UnknownStream, UnknownIndex, BadSearch, OffsetTrimmed, NotReady.
+        """
+        found, core = self._reads.find(stream), self._engine.core
+        check_query_level(self._engine.machine)
+        applied_index = core.applied_index()
+        coverage = min((self.info(stream, name).coverage for name in asked.indexes), default=1.0)
+        records, next_cursor, high_watermark = await query_page(
+            self._reads.searches,
+            found,
+            asked,
+            Page(limit, bytes_max),
+            cursor=cursor,
+            applied_index=applied_index,
+            find_timestamp=partial(self._reads.find_timestamp, stream),
+        )
+        return SearchResult(
+            records,
+            next_cursor,
+            coverage,
+            found.identity,
+            found.oldest_offset,
+            high_watermark,
+            applied_index,
+            core.term(),
+            lag_ms(core),
+            {},
+        )
+
+    async def newest(self, stream: str, key: bytes, as_of: int | None = None) -> StoredRecord:
+        """Return the key's newest record at or below offset `as_of`; a tombstone counts as none.
+
+        Raises UnknownStream, UnknownKey, OffsetTrimmed, NotReady.
+        """
+        return await self._reads.searches.newest(self._reads.find(stream), key, as_of)
+
+    async def of_key(
+        self,
+        stream: StreamInfo,
+        key: bytes,
+        offsets: range,
+        *,
+        limit: int,
+        bytes_max: int,
+        is_descending: bool,
+    ) -> KeyRead | None:
+        """Return a page of the key's records among `offsets`, by the stream's btree index on keys.
+
+        Returns None where an ordinary read does better, or would wait or be refused. Raises
+        UnknownStream, StreamReplaced.
+        """
+        found = self._reads.find(stream.name, stream.id)
+        offsets = range(offsets.start, min(offsets.stop, found.next_offset))
+        if not offsets or offsets.start < found.log_start_offset:
+            return None
+        result = await self._reads.read(stream.name, found.next_offset, bytes_max=1)
+        page = Page(limit, bytes_max)
+        next_offset = await self._reads.searches.of_key(
+            found, key, offsets, page, is_descending=is_descending
+        )
+        # A search passes over what is trimmed while it waits, but a reader has to hear of it.
+        if next_offset is None or (offsets.start < found.log_start_offset and not is_descending):
+            return None
+        return KeyRead(result, page.records, page.size, next_offset)
+
+    async def skip_absent(self, stream: str, key: bytes, offset: int) -> int:
+        """Return the first offset from `offset` on that may have the key. UnknownStream."""
+        return await self._reads.searches.skip_absent(self._reads.find(stream), key, offset)
+
+    async def skip_absent_down(
+        self, stream: str, key: bytes, start: int, top: int
+    ) -> tuple[int, int]:
+        """Return end (at most `top`) and base offset of the next segment down whose filter may have
+        the key above `start`. Raises UnknownStream.
+        """
+        return await self._reads.searches.skip_absent_down(
+            self._reads.find(stream), key, start, top
+        )

@@ -1,0 +1,427 @@
+"""Jobs: records that a group hands out to many workers, shown on any node, given by the leader.
+
+Apply cannot read the stream's files, so the leader reads ahead: it offers the next records before a
+worker's command asks for some. The rest is decided in apply (`state/jobs/`). This module counts
+only commands under way; the next leader begins without these counts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from bisect import bisect_left
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, cast
+
+from xxhash import xxh3_64_intdigest
+
+from ...common.moments import due_header, due_ms
+from ...common.removed_jobs import COMPACTED, RemovedJobs
+from ...storage.batches.batch import Batch
+from ...storage.batches.record import StoredRecord
+from .. import levels
+from ..engine.clocks import Clocks
+from ..engine.engine import TICK_S, Engine
+from ..errors import OffsetTrimmed, unknown_stream
+from ..model.derived_work import reported
+from ..model.open_jobs import JobInfo
+from ..model.types import CommitReceipt, JobsWork, LeasedJobs, OffsetCommit, TakenJobs
+from ..state.commands import OfferJobs, ReleaseLease, WorkJobs
+from ..state.groups import unknown_group
+from ..state.jobs.queue import JobQueue
+from ..state.machine import StateMachine, jobs_name
+from ..state.stream import Stream
+from ..streams.search.parts import size_of
+from .decoder import INLINE_WEIGHT, batch_weight
+from .groups import Groups, check_jobs_level
+from .reads import Reads
+from .writes import Writes
+
+READ_BYTES = 1 << 18
+AHEAD_MIN = 200
+"""Smallest offer, in records, if the stream has as many."""
+AHEAD_MAX = 5_000
+
+
+class _Dispatcher:
+    """The offers and workers' requests under way for one group and stream."""
+
+    def __init__(self) -> None:
+        self.users = 0
+        self.lock = asyncio.Lock()
+        """Lock that is held while the leader reads ahead."""
+        self.offered = 0
+        """Records in offers that are not applied yet."""
+        self.offered_to = 0
+        """End offset of the last of these offers; 0 if there are none."""
+        self.asked = 0
+        """Records that workers get as soon as their commands are applied, at most."""
+
+
+class Jobs:
+    def __init__(self, writes: Writes, reads: Reads, groups: Groups) -> None:
+        self._writes = writes
+        self._reads = reads
+        self._groups = groups
+        self._engine: Engine
+        self._machine: StateMachine
+        self._clocks: Clocks
+        self._dispatchers: dict[tuple[str, str], _Dispatcher]
+
+    def attach(self, engine: Engine) -> None:
+        self._engine, self._machine, self._clocks = engine, engine.machine, engine.clocks
+        self._dispatchers = {}
+
+    # ---- on any node
+
+    def open(self, group: str, stream: str, first: int, count: int) -> list[JobInfo]:
+        """Return up to `count` open jobs from offset `first` on. UnknownStream, UnknownGroup."""
+        self._reads.find(stream)
+        groups = self._machine.groups
+        if group not in groups:
+            raise unknown_group(group)
+        queue = groups.jobs.find(group, stream)
+        return queue.describe(self._now(), first, count) if queue is not None else []
+
+    def _now(self) -> int:
+        """Return the current time on the groups' clock."""
+        return self._machine.groups.now(self._clocks.log_ms())
+
+    async def records(
+        self, stream: str, offsets: Sequence[int], bytes_max: int
+    ) -> tuple[list[StoredRecord], int]:
+        """Return the records at the ascending `offsets`, and how many offsets were dealt with.
+
+        Trimmed and compacted records are left out. Stops once the records take `bytes_max`.
+        """
+        found: list[StoredRecord] = []
+        size = at = 0
+        while at < len(offsets) and size < bytes_max:
+            try:
+                batches = await self._reads.batches(
+                    self._reads.find(stream), offsets[at], bytes_max - size
+                )
+            except OffsetTrimmed as trimmed:
+                start = trimmed.facts["log_start_offset"]
+                assert isinstance(start, int)
+                at = bisect_left(offsets, start)
+                continue
+            if not batches:
+                raise unknown_stream(stream)
+            for batch in batches:
+                end = bisect_left(offsets, batch.next_offset)
+                if end == at:
+                    continue
+                pick = partial(_sized_records, batch, offsets[at:end])
+                with reported(self._engine.measures, "jobs", stream):
+                    records = await self._reads.decoder.run(batch_weight(batch), pick)
+                for record, record_bytes in records:
+                    found.append(record)
+                    size += record_bytes
+                    at = bisect_left(offsets, record.offset + 1)
+                    if size >= bytes_max:
+                        return found, at
+                at = end
+        return found, at
+
+    # ---- on the leader
+
+    def has_workers(self, group: str) -> bool:
+        """Return whether a worker of the group is asking for jobs right now."""
+        return any(of == group for of, _ in self._dispatchers)
+
+    async def catch_up(self, timeout_s: float) -> None:
+        """Wait until all earlier leaders' entries are applied. Raises as `Reads.barrier` does."""
+        if self._machine.applied_term != self._engine.core.term():
+            await self._reads.barrier(timeout_s=timeout_s)
+
+    def attempts(self, group: str, stream: str, leased: LeasedJobs) -> dict[int, int]:
+        """Return the attempts at each job that the worker still has, by ascending offset."""
+        queue = self._machine.groups.jobs.find(group, stream)
+        if queue is None:
+            return {}
+        own = (each for each in sorted(set(leased.offsets)) if queue.has(leased.lease, each))
+        return {offset: queue.open[offset].attempts for offset in own}
+
+    def note_missing(self, group: str, stream: str, offsets: Sequence[int]) -> None:
+        """Report the jobs at the ascending `offsets`, whose records were not found, as compacted.
+
+        Offsets below the log start are left out: apply reports those as trimmed.
+        """
+        offsets = offsets[bisect_left(offsets, self._reads.find(stream).log_start_offset) :]
+        if offsets:
+            removed = RemovedJobs(
+                group, stream, COMPACTED, offsets[0], offsets[-1] + 1, len(offsets)
+            )
+            self._machine.groups.jobs.removed.to_both(removed)
+
+    def take_removed(self, group: str, stream: str) -> list[RemovedJobs]:
+        """Return the removals that no worker of the group has been sent; each is returned once."""
+        return self._machine.groups.jobs.removed.take_for_workers(group, stream)
+
+    async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
+        """Note a worker's report, and hand it the jobs it wants, waiting up to `wait_s` for one.
+
+        Does not wait while `take_removed` has something to return.
+
+        Raises UnknownStream; LeaseLost while a consumer holds the lease; NotReady while a member
+        runs an older build; and what `Writes` raises.
+        """
+        check_jobs_level(self._machine)
+        deadline = asyncio.get_running_loop().time() + wait_s
+        # A group's first worker hears at once if a consumer keeps it out.
+        has_report = bool(work.done or work.kept or work.returned or work.begun)
+        has_report = has_report or self._queue(work) is None
+        lost: list[int] = []
+        with self._dispatcher(work) as dispatcher:
+            while True:
+                self._writes.check_intake()
+                await self.catch_up(timeout_s)
+                stream = self._reads.find(work.stream)
+                is_free = work.take > 0 and await self._read_ahead(dispatcher, work, stream)
+                # Apply closes and reports trimmed jobs at the group's next command.
+                has_report = has_report or self._has_trimmed_jobs(work, stream)
+                if is_free or has_report:
+                    taken = await self._propose(dispatcher, work, timeout_s)
+                    lost += taken.lost
+                    if taken.jobs or not work.take:
+                        return dataclasses.replace(taken, lost=lost)
+                left_s = deadline - asyncio.get_running_loop().time()
+                reports = self._machine.groups.jobs.removed
+                if left_s <= 0 or reports.has_for_workers(work.group, work.stream):
+                    return self._nothing(work, lost)
+                if is_free or has_report:  # look again: something may have come meanwhile
+                    work, has_report = without_report(work), False
+                else:
+                    await self._wait(work, left_s)
+
+    async def reopen(
+        self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
+    ) -> CommitReceipt:
+        """Set a group's workers to go on at the commit's offset, with the ascending `offsets` below
+        it still open. Ends the commit's lease.
+
+        Raises what `Groups.commit_offset` raises, and NotReady as `work` does.
+        """
+        check_jobs_level(self._machine)
+        stream = self._reads.find(commit.stream, commit.stream_id)
+        left, records = offsets, list[tuple[int, int, int]]()
+        while left:
+            found, count = await self.records(commit.stream, left, READ_BYTES)
+            records += [(each.offset, *self._terms(each.key, each.headers)) for each in found]
+            left = left[count:]
+        start = records[0][0] if records else commit.offset
+        done_to = dataclasses.replace(commit, offset=start)
+        receipt = await self._groups.commit_offset(done_to, timeout_s=timeout_s)
+        group, name, end, now = commit.group, commit.stream, commit.offset, self._writes.wall_ms()
+        # Both commands go in together, so that no worker comes between them.
+        await asyncio.gather(
+            self._writes.call(ReleaseLease(group, name, commit.lease, None, now), timeout_s),
+            self._writes.call(
+                OfferJobs(group, name, stream.id, start, end, records, now),
+                timeout_s,
+                body_bytes=16 * len(records),
+            ),
+        )
+        return receipt
+
+    @contextmanager
+    def _dispatcher(self, work: JobsWork) -> Iterator[_Dispatcher]:
+        key = work.group, work.stream
+        dispatcher = self._dispatchers.setdefault(key, _Dispatcher())
+        dispatcher.users += 1
+        try:
+            yield dispatcher
+        finally:
+            dispatcher.users -= 1
+            if not dispatcher.users and self._dispatchers.get(key) is dispatcher:
+                del self._dispatchers[key]
+
+    def _queue(self, work: JobsWork) -> JobQueue | None:
+        return self._machine.groups.jobs.find(work.group, work.stream)
+
+    def _has_trimmed_jobs(self, work: JobsWork, stream: Stream) -> bool:
+        queue = self._queue(work)
+        return queue is not None and queue.done_to < stream.log_start_offset
+
+    async def _propose(
+        self, dispatcher: _Dispatcher, work: JobsWork, timeout_s: float
+    ) -> TakenJobs:
+        command = WorkJobs(
+            work.group,
+            work.stream,
+            work.member,
+            work.done,
+            work.kept,
+            work.returned,
+            work.take,
+            work.ttl_ms,
+            self._writes.wall_ms(),
+            *((list(work.begun), work.is_ahead) if self._has_suspects() else ()),
+        )
+        dispatcher.asked += work.take
+        try:
+            return cast("TakenJobs", await self._writes.call(command, timeout_s))
+        finally:
+            dispatcher.asked -= work.take
+
+    def _nothing(self, work: JobsWork, lost: list[int]) -> TakenJobs:
+        position = self._machine.groups.find(work.group, work.stream)
+        offset = position.offset if position is not None else None
+        index, term = self._machine.applied_index, self._machine.applied_term
+        suspects = list[int]() if self._has_suspects() else None
+        return TakenJobs(
+            work.group, work.stream, None, work.ttl_ms, [], lost, offset or 0, term, index, suspects
+        )
+
+    def _has_suspects(self) -> bool:
+        return self._machine.feature_level >= levels.JOB_SUSPECTS
+
+    async def _wait(self, work: JobsWork, left_s: float) -> None:
+        """Wait until a job may be free for the worker, or the time is over."""
+        queue = self._queue(work)
+        free_at = queue.free_at() if queue is not None else None
+        if free_at is not None:
+            left_s = min(left_s, max(0, free_at - self._now()) / 1000 + TICK_S)
+        await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
+
+    async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
+        """Offer the next records unless enough are free; return whether a job may be had."""
+        async with dispatcher.lock:
+            while True:
+                queue = self._queue(work)
+                free = (
+                    dispatcher.offered
+                    - dispatcher.asked
+                    + (queue.free_count if queue is not None else 0)
+                )
+                start = max(dispatcher.offered_to, self._start(work, stream))
+                room = AHEAD_MAX
+                if queue is not None:
+                    level = self._machine.feature_level
+                    room = self._machine.groups.jobs.room(queue, level) - dispatcher.offered
+                if free >= work.take or start >= stream.next_offset or room <= 0:
+                    return free > 0 or (not dispatcher.asked and self._is_due(queue))
+                count = min(max(work.take - free, AHEAD_MIN), room, AHEAD_MAX)
+                await self._offer(dispatcher, work, stream, start, count)
+
+    def _is_due(self, queue: JobQueue | None) -> bool:
+        """Return whether apply, whose clock lags by a tick at most, will find a job due."""
+        free_at = queue.free_at() if queue is not None else None
+        return free_at is not None and free_at + TICK_S * 1000 <= self._now()
+
+    def _start(self, work: JobsWork, stream: Stream) -> int:
+        """Return the first offset that was not offered to the group yet."""
+        queue = self._queue(work)
+        position = self._machine.groups.find(work.group, work.stream)
+        read_to = queue.read_to if queue is not None else position.offset if position else None
+        return max(read_to or 0, stream.log_start_offset)
+
+    async def _offer(
+        self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
+    ) -> None:
+        """Read on from `start`, and submit an offer that is applied before the next command."""
+        try:
+            batches = await self._reads.batches(stream, start, READ_BYTES)
+        except OffsetTrimmed:
+            return
+        if not batches:
+            raise unknown_stream(stream.name)
+        with reported(self._engine.measures, "jobs", stream.name):
+            batches, weight = _next_batches(batches, start + count)
+            look = partial(self._look_into, batches, start, count)
+            records, end = await self._reads.decoder.run(weight, look)
+        command = OfferJobs(
+            work.group, work.stream, stream.id, start, end, records, self._writes.wall_ms()
+        )
+        applied = partial(self._offered, dispatcher, stream, command)
+        self._writes.submit(command, 16 * len(records), applied)
+        dispatcher.offered += len(records)
+        dispatcher.offered_to = end
+
+    def _offered(
+        self, dispatcher: _Dispatcher, stream: Stream, offer: OfferJobs, outcome: Any
+    ) -> None:
+        """Take note of an offer's outcome: a refusal, or the offset to which the group has read."""
+        dispatcher.offered -= len(offer.records)
+        is_whole = isinstance(outcome, int) and outcome >= offer.end
+        if not is_whole or offer.end == dispatcher.offered_to:
+            dispatcher.offered_to = 0  # the next offer begins at the group's applied position
+        if isinstance(outcome, int):
+            passed = range(max(offer.start, stream.log_start_offset), min(offer.end, outcome))
+            if (removed := _holes(offer, passed)) is not None:
+                self._machine.groups.jobs.removed.to_both(removed)
+                self._machine.changed.add(jobs_name(offer.group, offer.stream))
+
+    def _look_into(
+        self, batches: Sequence[Batch], start: int, count: int
+    ) -> tuple[list[tuple[int, int, int]], int]:
+        """Return up to `count` records from `start` on as `OfferJobs` rows, and their end."""
+        found: list[tuple[int, int, int]] = []
+        for batch in batches:
+            offsets, rows = batch.rows()
+            for at in range(bisect_left(offsets, start), len(rows)):
+                if len(found) == count:
+                    return found, offsets[at]
+                key, _, headers, _ = rows[at]
+                found.append((offsets[at], *self._terms(key, headers)))
+        return found, batches[-1].next_offset
+
+    def _terms(self, key: bytes | None, headers: Mapping[str, str] | None) -> tuple[int, int]:
+        """Return a record's key digest, which orders the jobs of one key, and its delay in ms."""
+        name = due_header(headers) if headers else None
+        delay_ms = 0 if headers is None or name is None else self._delay_ms(headers[name])
+        return key_digest(key), delay_ms
+
+    def _delay_ms(self, not_before: object) -> int:
+        """Return the ms until `not_before`; 0 if it is no time, which the front end handles."""
+        try:
+            return max(0, due_ms(not_before) - self._writes.wall_ms())
+        except ValueError:
+            return 0
+
+
+def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
+    """Return the first batches for one offer, and their weight.
+
+    They reach offset `end` unless that takes too long. A heavy batch goes alone.
+    """
+    total = 0
+    for number, batch in enumerate(batches):
+        weight = batch_weight(batch)
+        if number and total + weight > INLINE_WEIGHT:
+            return batches[:number], total
+        total += weight
+        end += batch.span - batch.count
+        if batch.next_offset >= end or total > INLINE_WEIGHT:
+            return batches[: number + 1], total
+    return batches, total
+
+
+def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRecord, int]]:
+    return [(record, size_of(record)) for record in batch.records_at(offsets)]
+
+
+def without_report(work: JobsWork) -> JobsWork:
+    """Return the request without the worker's report, which has been noted."""
+    return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
+
+
+def key_digest(key: bytes | None) -> int:
+    """Return a key's digest, 0 for no key. A collision only makes two keys wait for each other."""
+    return 0 if key is None else xxh3_64_intdigest(key) >> 1 or 1
+
+
+def _holes(offer: OfferJobs, passed: range) -> RemovedJobs | None:
+    """Return the offsets in `passed` for which the offer has no record: compaction removed them."""
+    if len(offer.records) == offer.end - offer.start:
+        return None
+    kept = {offset for offset, _, _ in offer.records if offset in passed}
+    if len(kept) == len(passed):
+        return None
+    first = next(offset for offset in passed if offset not in kept)
+    last = next(offset for offset in reversed(passed) if offset not in kept)
+    count = len(passed) - len(kept)
+    return RemovedJobs(offer.group, offer.stream, COMPACTED, first, last + 1, count)

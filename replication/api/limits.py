@@ -1,0 +1,123 @@
+"""The current use of every limit of the replicated state (`replication/model/limits.py`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from .. import levels
+from ..model.limits import LIMITS, NEAR, LimitUse, Owner
+from ..model.partitions import split_partition
+from ..state.machine import StateMachine
+
+_LATELY_MS: Final = 600_000
+
+
+class Use(NamedTuple):
+    used: int
+    owner: Owner = MappingProxyType({})
+    most: int | None = None
+    """The limit, if the owner has another one than the table."""
+
+
+def uses(machine: StateMachine) -> Iterator[LimitUse]:
+    """Yield the use of every limit. Takes time for each stream and producer, for nothing else."""
+    for name, limit in LIMITS.items():
+        use = _USES[name](machine)
+        if use is None:
+            continue
+        most = use.most or limit.most_at(machine.feature_level)
+        detail = ""
+        if use.used >= NEAR * most:
+            things = limit.things.format_map(use.owner)
+            detail = f"{use.used:,} of {most:,} {things}: {limit.remedy}"
+        yield LimitUse(name, use.used, most, dict(use.owner), detail)
+
+
+def _lately(count: int, oldest_at: int, machine: StateMachine) -> int:
+    """Return how many of `count` came in the last ten minutes, if all came evenly."""
+    return count * _LATELY_MS // max(_LATELY_MS, machine.log_time - oldest_at)
+
+
+def _positions(machine: StateMachine) -> Use | None:
+    count, stream = machine.groups.position_table.fullest()
+    return Use(count, {"stream": stream}) if machine.feature_level >= levels.HIGHER_LIMITS else None
+
+
+def _kafka_transaction(machine: StateMachine) -> Use:
+    opened = machine.held.by_producer.values()
+    sizes = ((each.size + each.aside_bytes, each.producer_id) for each in opened)
+    size, producer_id = max(sizes, default=(0, 0))
+    return Use(size, {"producer": str(producer_id)})
+
+
+def _open_jobs(machine: StateMachine) -> Use:
+    count, (group, stream) = machine.groups.jobs.fullest()
+    return Use(count, {"group": group, "stream": stream})
+
+
+def _partitions(machine: StateMachine) -> Use:
+    last = max(
+        (split_partition(name)[::-1] for name in machine.streams if "@" in name), default=None
+    )
+    return Use(0) if last is None else Use(last[0] + 1, {"stream": last[1]})
+
+
+def _indexes(machine: StateMachine) -> Use:
+    counts = ((len(each.indexes), name) for name, each in machine.streams.items())
+    count, stream = max(counts, default=(0, ""))
+    return Use(count, {"stream": stream})
+
+
+def _idempotency_keys(machine: StateMachine) -> Use:
+    uses = (
+        Use(
+            _lately(len(each.keys), each.keys.oldest_at, machine),
+            {"stream": name},
+            each.keys.entries_max,
+        )
+        for name, each in machine.streams.items()
+        if len(each.keys)
+    )
+    return max(uses, key=lambda use: use.used / (use.most or 1), default=Use(0))
+
+
+def _producers(machine: StateMachine) -> Use:
+    return Use(_lately(len(machine.producers), machine.producers.oldest_at, machine))
+
+
+def _producer_streams(machine: StateMachine) -> Use:
+    count, producer_id = machine.producers.widest()
+    return Use(count, {"producer": str(producer_id)})
+
+
+def _producer_streams_in_all(machine: StateMachine) -> Use | None:
+    used = _lately(machine.producers.pair_count, machine.producers.oldest_at, machine)
+    return Use(used) if machine.feature_level >= levels.HIGHER_LIMITS else None
+
+
+def _transactions(machine: StateMachine) -> Use:
+    return Use(_lately(machine.transactions.weight, machine.transactions.oldest_at, machine))
+
+
+_USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
+    "positions": _positions,
+    "positions_in_all": lambda machine: Use(machine.groups.position_table.count),
+    "kafka_groups": lambda machine: Use(machine.rosters.living_count),
+    "kafka_members": lambda machine: Use(machine.rosters.size),
+    "kafka_transaction": _kafka_transaction,
+    "kafka_transactions": lambda machine: Use(machine.held.size),
+    "kafka_sides": lambda machine: Use(len(machine.sides)),
+    "open_jobs": _open_jobs,
+    "open_jobs_in_all": lambda machine: Use(machine.groups.jobs.open_count),
+    "tokens": lambda machine: Use(len(machine.tokens)),
+    "partitions": _partitions,
+    "indexes": _indexes,
+    "idempotency_keys": _idempotency_keys,
+    "transactions": _transactions,
+    "producers": _producers,
+    "producer_streams": _producer_streams,
+    "producer_streams_in_all": _producer_streams_in_all,
+}
+"""Each limit's use, by the names of `LIMITS`; None if it does not hold at this feature level."""

@@ -1,0 +1,271 @@
+"""Changes of members, asked for on the leader and waited for.
+
+One call may take several entries: a new voter is added as a learner, sent the log, and promoted by
+whoever leads then (`members.next_step`). So a call that is cut off leaves a change that goes on,
+and the same call again waits for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+
+from .. import levels
+from ..config import Address
+from ..engine.engine import Engine
+from ..errors import MembershipConflict, NotCaughtUp, NotLeader, OutcomeUnknown, UnknownMember
+from ..model.cluster_status import NodeStatus
+from ..raft.core import RaftCore
+from ..raft.members import VOTER, Config, added, drained, how_to_cancel, removed
+from .status import Status
+from .writes import Writes
+
+POLL_S = 0.01
+PATIENCE_S = 1.0
+"""Time that a new leader gets to hear from a majority before a change is refused."""
+HAND_OVER_TIMEOUT_S = 2.0
+LEVEL_S = 5.0
+"""Time to wait for a feature level; a new cluster reaches its own long before."""
+ALIVE_S = 1.0
+"""Silence below which a node counts as alive at its address."""
+CALLS_AGAIN_S = 2.0
+"""Time within which a running node of another cluster calls again."""
+
+
+class Members:
+    """Changes of members and of the leader. All raise NotLeader and NoLeader."""
+
+    def __init__(self, writes: Writes, status: Status) -> None:
+        self._writes = writes
+        self._status = status
+        self._engine: Engine
+        self._core: RaftCore
+        self._is_changing = False
+
+    def attach(self, engine: Engine) -> None:
+        self._engine = engine
+        self._core = engine.core
+
+    async def add(
+        self, node: str, address: Address, role: str | None, *, timeout_s: float
+    ) -> NodeStatus:
+        """Make `node` a `voter` or `learner` at `address`, and return once it is one.
+
+        Adds it, moves it, promotes or demotes it. Without a role a member keeps the one that it
+        has, and a new one votes. Raises MembershipConflict, OutcomeUnknown (it goes on by itself).
+        """
+        self._writes.check_intake()
+        known = self._core.members.newest.get(node)
+        if role is None:
+            as_voter = known is None or known.is_voter or known.becomes_voter
+        else:
+            as_voter = role == VOTER
+        if as_voter or known is None or not (known.is_voter or known.becomes_voter):
+            await self._refuse_if_foreign(node, timeout_s)  # taking its vote away is always right
+        if node == self._core.node_id and not as_voter:
+            await self._give_way(timeout_s)
+        if known is not None and known.address != address and self._is_alive(node):
+            raise MembershipConflict(f"{node} is alive at another address", node=node)
+
+        def is_done(config: Config) -> bool:
+            member = config.get(node)
+            return (
+                member is not None
+                and (member.address, member.is_voter) == (address, as_voter)
+                and not member.becomes_voter
+            )
+
+        try:
+            await self._run(
+                lambda old: added(old, node, address, as_voter=as_voter), is_done, timeout_s
+            )
+        except OutcomeUnknown:
+            member = self._core.members.newest.get(node)
+            if not self._core.is_leader or member is None or not member.becomes_voter:
+                raise
+            late = f"{node} has not caught up in time; the change goes on by itself"
+            raise OutcomeUnknown(f"{late}, and {how_to_cancel(node, address)}") from None
+        return next(each for each in self._status.cluster().nodes if each.id == node)
+
+    async def found(self, lost: Sequence[str], *, timeout_s: float) -> str:
+        """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
+
+        Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
+        them can be reached, or any node has data; OutcomeUnknown (it goes on by itself).
+        """
+        members, bootstrap = self._core.members, self._core.bootstrap
+        if not members.may_bootstrap:
+            raise MembershipConflict("this node has data, or is to join a cluster: it founds none")
+        listed = [member.id for member in members.newest.members]
+        for node in lost:
+            if node not in listed:
+                raise UnknownMember(f"{node} is not one of the nodes listed", node=node)
+            if self._core.is_connected(node):
+                raise MembershipConflict(f"{node} can be reached: it is not lost", node=node)
+        for node in bootstrap.with_data():
+            detail = f"{node} has data, or is to join a cluster: found none beside it"
+            raise MembershipConflict(detail, node=node)
+        if 2 * len(set(lost)) >= len(listed):
+            raise MembershipConflict(
+                "it takes a majority of the nodes listed: list only those that are there"
+            )
+        bootstrap.go_without(frozenset(lost))
+        leader = await self._status.wait_leader(timeout_s)
+        if leader is None:
+            raise OutcomeUnknown("bootstrap timed out; it continues in the background")
+        return leader
+
+    async def remove(self, node: str, *, timeout_s: float) -> None:
+        """Take `node` out of the cluster; the leader hands over first and says NotLeader.
+
+        Raises UnknownMember, MembershipConflict, OutcomeUnknown.
+        """
+        self._writes.check_intake()
+        if self._core.members.newest.get(node) is None:
+            raise UnknownMember(f"{node} is not a member", node=node)
+        removed(self._core.members.newest, node)  # refuses the only voter before any hand-over
+        if node == self._core.node_id:
+            await self._give_way(timeout_s)
+        await self._run(
+            lambda old: removed(old, node), lambda config: config.get(node) is None, timeout_s
+        )
+
+    async def drain(self, node: str, *, is_drained: bool, timeout_s: float) -> str:
+        """Drain `node`, so that it leaves leading to others, or undrain it; return the leader.
+
+        Raises UnknownMember, MembershipConflict, OutcomeUnknown (it goes on by itself), and
+        NotCaughtUp if the node is drained and leads, because nobody else can yet.
+        """
+        self._writes.check_intake()
+        if self._core.members.newest.get(node) is None:
+            raise UnknownMember(f"{node} is not a member", node=node)
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        while self._engine.machine.feature_level < levels.DRAINING:
+            if loop.time() > began + LEVEL_S:
+                raise MembershipConflict(
+                    "a member is away, or runs a build that does not know of drained nodes"
+                )
+            await asyncio.sleep(POLL_S)
+
+        def is_done(config: Config) -> bool:
+            member = config.get(node)
+            return member is None or member.is_drained == is_drained
+
+        await self._run(lambda old: drained(old, node, is_drained=is_drained), is_done, timeout_s)
+        while is_drained and self._status.leader_id in (None, node):
+            if loop.time() > began + timeout_s:
+                raise NotCaughtUp(f"{node} is drained, and leads until another node can")
+            await asyncio.sleep(POLL_S)
+        return self._status.leader_id or self._core.node_id
+
+    async def _give_way(self, timeout_s: float) -> None:
+        """Hand over and raise NotLeader: a leader never changes its own membership."""
+        raise NotLeader(await self.hand_over(None, timeout_s=min(timeout_s, HAND_OVER_TIMEOUT_S)))
+
+    async def transfer_leadership(self, node: str | None, *, timeout_s: float) -> str:
+        """Hand leadership to `node`, or to the most advanced follower; returns the new leader once
+        it leads. Raises NotCaughtUp if `node` did not take over in time.
+        """
+        self._writes.check_intake()
+        member = self._core.members.newest.get(node) if node is not None else None
+        if member is not None and member.is_drained:
+            raise MembershipConflict(f"{node} is drained: undrain it first", node=node)
+        if node == self._core.node_id:
+            return node
+        return await self.hand_over(node, timeout_s=timeout_s)
+
+    async def hand_over(self, node: str | None, *, timeout_s: float) -> str:
+        """Do what `transfer_leadership` does, also while this node stops."""
+        core = self._core
+        if not self._engine.hand_over(node):
+            raise NotCaughtUp("no connected node can take over leadership")
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while core.is_leader or core.leader_id() is None:
+                    await asyncio.sleep(0.005)
+        leader = core.leader_id()
+        if core.is_leader or leader is None:
+            raise NotCaughtUp("nobody took over leadership in time")
+        return leader
+
+    async def _refuse_if_foreign(self, node: str, timeout_s: float) -> None:
+        """Raise MembershipConflict if `node` runs as a node of another cluster.
+
+        It may have been stopped just now to rejoin, so it gets time to fall silent.
+        """
+        loop = asyncio.get_running_loop()
+        until = loop.time() + min(CALLS_AGAIN_S, timeout_s / 2)
+        while (other := self._status.other_cluster_of(node, CALLS_AGAIN_S)) is not None:
+            if loop.time() > until:
+                raise MembershipConflict(
+                    f"{node} runs as a node of another cluster, {other}: stop it, then run "
+                    "`cute recover rejoin` on its folder or give it an empty one",
+                    node=node,
+                )
+            await asyncio.sleep(POLL_S)
+
+    def _is_alive(self, node: str) -> bool:
+        seen_s = self._core.last_seen_s(node)
+        return self._core.is_connected(node) and seen_s is not None and seen_s < ALIVE_S
+
+    async def _run(
+        self,
+        plan: Callable[[Config], Config],
+        is_done: Callable[[Config], bool],
+        timeout_s: float,
+    ) -> None:
+        with self._alone():
+            begun = False
+            try:
+                async with asyncio.timeout(timeout_s):
+                    await self._begin(plan)
+                    begun = True
+                    while not (is_done(self._core.members.newest) and self._is_applied()):
+                        self._check_leads(begun)
+                        await asyncio.sleep(POLL_S)
+            except TimeoutError:
+                if begun:
+                    raise OutcomeUnknown("not done in time; it goes on by itself") from None
+                raise MembershipConflict("another change is not committed yet") from None
+
+    async def _begin(self, plan: Callable[[Config], Config]) -> None:
+        """Propose the config that `plan` returns; a new leader may have to hear peers first."""
+        loop = asyncio.get_running_loop()
+        patient_until = loop.time() + PATIENCE_S
+        while True:
+            self._check_leads(begun=False)
+            if self._core.may_change_members():
+                old = self._core.members.newest
+                wanted = plan(old)
+                if wanted == old:
+                    return
+                try:
+                    self._engine.change_members(wanted)
+                except MembershipConflict:
+                    if loop.time() > patient_until:
+                        raise
+                else:
+                    return
+            await asyncio.sleep(POLL_S)
+
+    def _is_applied(self) -> bool:
+        return self._core.applied_index() >= self._core.members.index
+
+    def _check_leads(self, begun: bool) -> None:
+        if self._core.is_leader:
+            return
+        if begun:
+            raise OutcomeUnknown("leadership was lost; the change may go on")
+        raise MembershipConflict("leadership was lost before the change began")
+
+    @contextlib.contextmanager
+    def _alone(self) -> Iterator[None]:
+        if self._is_changing:
+            raise MembershipConflict("another change of members is under way")
+        self._is_changing = True
+        try:
+            yield
+        finally:
+            self._is_changing = False

@@ -1,0 +1,352 @@
+"""Reads of this node's copy: a committed prefix of every stream.
+
+A reader at the high watermark waits for an append instead of asking again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from ...storage.batches.batch import Batch
+from ...storage.batches.record import StoredRecord
+from ..engine.engine import Engine
+from ..errors import (
+    NoLeader,
+    NotCaughtUp,
+    NotReady,
+    OffsetTrimmed,
+    ShuttingDown,
+    UnknownIdempotencyKey,
+    stream_replaced,
+    unknown_stream,
+)
+from ..model.partitions import partition_name, partitions_of
+from ..model.types import ReadResult, Receipt, StreamConfig, StreamInfo
+from ..raft.core import RaftCore
+from ..raft.fence import why_fenced
+from ..state.repeats import receipt
+from ..state.stream import Stream, describe
+from ..streams.global_order.order import Order
+from ..streams.search.searches import Searches
+from .batch_reads import BatchReads, T, check_offset, resolve
+from .decoder import HEAVY, Decoder, batch_weight
+
+_TIME_READ_BYTES = 1 << 16
+"""Size of a read that looks for a timestamp. It can be small: the time index leads to the right
+batch, except among the newest, which are in memory.
+"""
+
+
+class Reads(BatchReads):
+    def __init__(self) -> None:
+        super().__init__()
+        self.searches: Searches
+        self.order = Order(self)
+        self.decoder = Decoder()
+        self._core: RaftCore
+        self._is_closed = False
+        self._applied_waiters: list[tuple[int, asyncio.Future[None]]] = []
+        self._change_waiters: defaultdict[str, dict[asyncio.Future[None], None]]
+        self._change_waiters = defaultdict(dict)
+
+    async def run_apart(self, job: Callable[[], T]) -> T:
+        """Run a long `job` that touches no files, on a thread that no write waits for."""
+        return await self.decoder.run(HEAVY, job)
+
+    def attach(self, engine: Engine) -> None:
+        """Read from this engine from now on; waiting readers go on waiting."""
+        super().attach(engine)
+        self._core = engine.core
+        self.searches = Searches(engine.background.indexer, self)
+        self.order.attach(self._machine, self._files)
+
+    def close(self) -> None:
+        """Refuse the readers that wait for records."""
+        self._is_closed = True
+        for waiters in self._change_waiters.values():
+            for waiter in waiters:
+                resolve(waiter)
+
+    def streams(self) -> list[StreamInfo]:
+        self.check_synced()
+        return [describe(self._machine.streams[name]) for name in sorted(self._machine.streams)]
+
+    def stream(self, name: str, stream_id: str | None = None) -> StreamInfo:
+        return describe(self.find(name, stream_id))
+
+    def stream_config(self, name: str) -> StreamConfig:
+        """Return a stream's settings without a copy, for frequent callers. UnknownStream."""
+        return self.find(name).config
+
+    def name_of(self, stream_id: int) -> str | None:
+        """Return the name of the stream with this number, by a scan of all streams."""
+        self.check_synced()
+        streams = self._machine.streams.values()
+        return next((each.name for each in streams if each.id == stream_id), None)
+
+    def partition_count(self, name: str) -> int:
+        """Return a stream's number of partitions as far as known here; 1 for `orders@2`."""
+        streams = self._machine.streams
+        return len(partitions_of(streams, name)) if partition_name(name, 1) in streams else 1
+
+    def partitions(self, name: str) -> list[str]:
+        """Return the names of a stream's partitions, itself first; none if it does not exist."""
+        self.check_synced()
+        return partitions_of(self._machine.streams, name)
+
+    @property
+    def is_synced(self) -> bool:
+        """True once this node has caught up since it started."""
+        return self._core.synced
+
+    def check_synced(self) -> None:
+        """Raise NotReady until this node has caught up."""
+        if not self.is_synced:
+            if self._core.members.fenced_by is not None:
+                raise NotReady(why_fenced(self._core.members.fenced_by))
+            raise NotReady("this node has not caught up since it started")
+
+    def find(self, name: str, stream_id: str | None = None) -> Stream:
+        """Return a stream. Raises UnknownStream, NotReady; StreamReplaced if not `stream_id`."""
+        self.check_synced()
+        stream = self._machine.streams.get(name)
+        if stream is None:
+            raise unknown_stream(name)
+        if stream_id not in (None, stream.identity):
+            raise stream_replaced(name, stream_id, stream.identity)
+        return stream
+
+    def idempotency_receipt(self, stream: str, key: str) -> Receipt:
+        """Return the first receipt of the append that used `key`, as it was given."""
+        found = self.find(stream)
+        log_time, clocks = self._machine.log_time, self._engine.clocks
+        appended = found.keys.find(key, log_time)
+        if appended is None:
+            raise UnknownIdempotencyKey(
+                "this key was not used since window_start",
+                window_start=found.keys.window_start(log_time) + clocks.wall_ms() - clocks.log_ms(),
+            )
+        return receipt(stream, found.identity, appended, duplicate=False)
+
+    async def wait_applied(self, index: int, *, timeout_s: float) -> None:
+        """Wait until Raft index `index` is applied here; NotCaughtUp after `timeout_s`."""
+        if self._core.applied_index() >= index:
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        entry = (index, waiter)
+        self._applied_waiters.append(entry)
+        try:
+            async with asyncio.timeout(0 if self._core.members.fenced_by else timeout_s):
+                await waiter
+        except TimeoutError:
+            raise NotCaughtUp(
+                f"this node has applied {self._core.applied_index()}, not yet {index}",
+                applied_index=self._core.applied_index(),
+            ) from None
+        finally:
+            self._applied_waiters.remove(entry)
+
+    def check_offset(self, name: str, offset: int) -> None:
+        """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if no read begins there."""
+        check_offset(self.find(name), offset)
+
+    async def read(
+        self,
+        name: str,
+        offset: int | None,
+        *,
+        bytes_max: int,
+        wait_ms: int = 0,
+        stream_id: str | None = None,
+    ) -> ReadResult:
+        """Return whole batches from `offset` on (None: the log start; negative: from the tail).
+
+        At the high watermark it waits up to `wait_ms` for more. Raises UnknownStream,
+        OffsetTrimmed, BeyondHighWatermark, NotReady; StreamReplaced if the name means another
+        stream than `stream_id`, or does so after the wait; Unreadable if the bytes on disk are not
+        what was written and no other node helped in time.
+        """
+        stream = self.find(name, stream_id)
+        start = stream.log_start_offset if offset is None else offset
+        if start < 0:
+            start = await self.tail_offset(name, -start)
+        if start == stream.next_offset and wait_ms > 0:
+            await self.wait_changed([stream.name], wait_ms / 1000)
+        stream = self.find(name, stream.identity)
+        check_offset(stream, start)
+        batches = await self.batches(stream, start, bytes_max)
+        return ReadResult(
+            stream.identity,
+            batches,
+            stream.oldest_offset,
+            stream.next_offset,
+            self._core.applied_index(),
+            self._core.term(),
+            lag_ms(self._core),
+        )
+
+    async def wait_changed(self, names: Sequence[str], timeout_s: float) -> None:
+        """Wait until one of `names` is in `StateMachine.changed`. Raises ShuttingDown."""
+        waiter = asyncio.get_running_loop().create_future()
+        for name in names:
+            self._change_waiters[name][waiter] = None
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await waiter
+        finally:
+            for name in names:
+                waiters = self._change_waiters[name]
+                del waiters[waiter]
+                if not waiters:
+                    del self._change_waiters[name]
+        if self._is_closed:
+            raise ShuttingDown("this node is shutting down")
+
+    async def tail_offset(self, name: str, count: int) -> int:
+        """Return the offset of the first of the last `count` records; the log start if fewer.
+
+        Records of a compacted segment have to be counted by reading, in one segment at most.
+        """
+        stream = self.find(name)
+        for row in reversed(stream.segments.rows()):
+            if row.count < count:
+                count -= row.count
+                continue
+            if row.count < row.end_offset - row.base_offset:
+                return await self._counted_back(stream, row.base_offset, row.end_offset, count)
+            return max(stream.log_start_offset, row.end_offset - count)
+        return stream.log_start_offset
+
+    async def _counted_back(self, stream: Stream, start: int, end: int, count: int) -> int:
+        """Return the offset of the first of the last `count` records in `[start, end)`."""
+        offset = max(start, stream.log_start_offset)
+        newest: deque[tuple[int, int]] = deque()
+        """Base offset and record count of the last batches read, enough for `count` records."""
+        held = 0
+        while offset < end:
+            try:
+                batches = await self.batches(stream, offset, 1 << 20)
+            except OffsetTrimmed:
+                offset = stream.log_start_offset
+                continue
+            if not batches:
+                break
+            for batch in batches:
+                if batch.base_offset >= end:
+                    break
+                newest.append((batch.base_offset, batch.count))
+                held += batch.count
+                while newest and held - newest[0][1] >= count:
+                    held -= newest.popleft()[1]
+            offset = batches[-1].next_offset
+        if not newest or held < count:
+            return stream.log_start_offset
+        return await self._nth_record(stream, newest[0][0], held - count)
+
+    async def _nth_record(self, stream: Stream, base_offset: int, number: int) -> int:
+        """Return the offset of record `number` in the batch at `base_offset`."""
+        start = max(base_offset, stream.log_start_offset)
+        batches = await self.batches(stream, start, 0)
+        offsets: Sequence[int] = ()
+        for batch in batches[:1]:
+            offsets = await self.decoder.run(batch_weight(batch), partial(_offsets_in, batch))
+        found = offsets[number] if number < len(offsets) else base_offset
+        return max(found, stream.log_start_offset)
+
+    async def find_timestamp(self, name: str, timestamp_ms: int) -> int:
+        """Return the first offset stamped `timestamp_ms` or later, else the high watermark."""
+        stream = self.find(name)
+        offset = -1
+        while offset < stream.next_offset:
+            try:
+                if offset < stream.log_start_offset:
+                    offset, batches = await self._time_hint(stream, timestamp_ms)
+                    if not batches:
+                        continue
+                else:
+                    batches = await self.batches(stream, offset, _TIME_READ_BYTES)
+            except OffsetTrimmed:
+                continue
+            for batch in batches:
+                if batch.max_timestamp >= timestamp_ms:
+                    search = partial(_first_at_time, batch, offset, timestamp_ms)
+                    if (found := await self.decoder.run(batch_weight(batch), search)) is not None:
+                        return found
+                offset = batch.next_offset
+            if not batches:
+                raise unknown_stream(name)
+        return offset
+
+    async def record_at(
+        self, name: str, offset: int, stream_id: str | None = None
+    ) -> StoredRecord | None:
+        """Return the record at `offset`, None if there is none. Raises what `read` raises."""
+        for batch in (await self.read(name, offset, bytes_max=1, stream_id=stream_id)).batches:
+            pick = partial(batch.records_at, [offset])
+            for record in await self.decoder.run(batch_weight(batch), pick):
+                return record
+        return None
+
+    async def _time_hint(self, stream: Stream, timestamp_ms: int) -> tuple[int, list[Batch]]:
+        """Return an offset below which all records are older than `timestamp_ms`, and the batches
+        there if a file has them. Raises OffsetTrimmed.
+        """
+        start, stream_id, swaps = stream.log_start_offset, stream.id, self._machine.recent.swaps
+        offset, found = await self.from_files(
+            stream, start, lambda: self._files.read_at_time(stream_id, timestamp_ms, start)
+        )
+        self._keep(stream, found, swaps)
+        return offset, found
+
+    async def barrier(self, *, timeout_s: float) -> int:
+        """Wait until reads here show every write acknowledged so far. NoLeader, NotCaughtUp."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        try:
+            async with asyncio.timeout_at(deadline):
+                while (index := await self._ask_read_index()) is None:
+                    if self._core.members.fenced_by is not None:
+                        raise NoLeader(why_fenced(self._core.members.fenced_by))
+                    await asyncio.sleep(0.02)
+        except TimeoutError:
+            raise NoLeader("no leader confirmed the read in time") from None
+        await self.wait_applied(index, timeout_s=deadline - loop.time())
+        return index
+
+    async def _ask_read_index(self) -> int | None:
+        answer: asyncio.Future[int | None] = asyncio.get_running_loop().create_future()
+        self._engine.read_barrier(partial(resolve, answer))
+        return await answer
+
+    def applied(self) -> None:
+        """Wake the readers that wait for the entries just applied."""
+        if self.order.waiters:
+            self.order.applied()
+        for name in self._machine.changed:
+            for waiter in self._change_waiters.get(name, ()):
+                resolve(waiter)
+        if self._applied_waiters:
+            applied = self._core.applied_index()
+            for index, waiter in self._applied_waiters:
+                if index <= applied:
+                    resolve(waiter)
+
+
+def _offsets_in(batch: Batch) -> Sequence[int]:
+    return batch.rows()[0]
+
+
+def _first_at_time(batch: Batch, start: int, timestamp_ms: int) -> int | None:
+    """Return the batch's first offset from `start` on that is stamped `timestamp_ms` or later."""
+    records = batch.records_from(start, few=True)
+    return next((each.offset for each in records if each.timestamp >= timestamp_ms), None)
+
+
+def lag_ms(core: RaftCore) -> int:
+    """Return the milliseconds since this node last heard from the leader; 0 on the leader."""
+    return int(core.silence_s() * 1000)

@@ -1,0 +1,52 @@
+"""The rosters of Kafka's consumer groups, for their coordinator on the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from .. import levels
+from ..engine.engine import Engine
+from ..model.rosters import Roster
+from ..state.commands import PutGroup
+from ..state.machine import StateMachine
+from .writes import Writes
+
+
+class Rosters:
+    def __init__(self, writes: Writes) -> None:
+        self._writes = writes
+        self._machine: StateMachine
+
+    def attach(self, engine: Engine) -> None:
+        self._machine = engine.machine
+
+    @property
+    def are_kept(self) -> bool:
+        """True once all members of the cluster know rosters (feature level 6)."""
+        return self._machine.feature_level >= levels.KAFKA_GROUPS
+
+    def all(self) -> Mapping[str, Roster]:
+        """Return the applied rosters by group."""
+        return self._machine.rosters.by_group
+
+    async def put(
+        self, group: str, roster: Roster, *, after: Roster | None, timeout_s: float
+    ) -> None:
+        """Replace a group's roster. Raises LimitReached, and the errors of `Writes`.
+
+        Only the difference from `after` is written, which must be the roster that the log has last.
+        Pass None if that is not certain.
+        """
+        assert self.are_kept
+        removed = None
+        if after is not None:
+            removed = [key for key in after.members if key not in roster.members]
+            changed = {
+                key: row for key, row in roster.members.items() if row != after.members.get(key)
+            }
+            roster = replace(roster, members=changed)
+        command = PutGroup(group, roster, removed, self._writes.wall_ms())
+        size = sum(row.size for row in roster.members.values())
+        await self._writes.call(command, timeout_s, body_bytes=size)

@@ -1,0 +1,276 @@
+"""A node's status: the leader, its own progress, its view of the members, and its problems."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Mapping
+from itertools import islice
+
+from ..config import ReplicaConfig
+from ..engine.engine import Engine
+from ..levels import build_version, version_told
+from ..model.cluster_status import ClusterStatus, NodeStatus
+from ..model.limits import LimitUse
+from ..model.measures import DamagedPlace, Vitals
+from ..raft.core import RaftCore
+from ..raft.fence import why_fenced
+from ..raft.members import Member
+from ..runtime import clock
+from ..transport.peers import Peers
+from .backups import BACKUPS
+from .limits import uses
+from .reads import lag_ms
+
+STREAMS_LOOKED_AT = 100
+LIMITS_S = 2.0
+"""Least interval between two scans of the limits; slow scans take at most 1 % of the time."""
+
+
+class Status:
+    def __init__(self, config: ReplicaConfig, peers: Peers) -> None:
+        self._config = config
+        self._peers = peers
+        self._engine: Engine
+        self._core: RaftCore
+        self._limits: list[LimitUse] = []
+        self._look_at = 0.0
+
+    def attach(self, engine: Engine) -> None:
+        self._engine = engine
+        self._core = engine.core
+
+    @property
+    def cluster_id(self) -> str | None:
+        """The cluster's id; None until a new node has heard of its cluster."""
+        return self._core.members.cluster_id
+
+    @property
+    def fenced_by(self) -> str | None:
+        """Id of the cluster that has replaced this node's, once that holds across a restart."""
+        fence = self._engine.background.kept_fence
+        return fence.new_cluster_id if fence is not None else None
+
+    @property
+    def clients_cluster_id(self) -> str | None:
+        """Id of the cluster that clients belong to. A fenced node names its successor: a client
+        stays with its cluster as long as any node answers for that.
+        """
+        return self.fenced_by or self.cluster_id
+
+    @property
+    def why_leaderless(self) -> str:
+        """The words in which a node without a leader refuses a write."""
+        fence = self._core.members.fenced_by
+        return "nobody leads at the moment" if fence is None else why_fenced(fence)
+
+    @property
+    def term(self) -> int:
+        return self._core.term()
+
+    @property
+    def applied_index(self) -> int:
+        return self._core.applied_index()
+
+    @property
+    def lag_ms(self) -> int:
+        """Milliseconds since this node last heard from the leader; 0 on the leader."""
+        return lag_ms(self._core)
+
+    @property
+    def leader_id(self) -> str | None:
+        return self._core.leader_id()
+
+    @property
+    def is_leader(self) -> bool:
+        return self._core.is_leader
+
+    async def wait_leader(self, timeout_s: float) -> str | None:
+        """Return the leader's id, waiting up to `timeout_s` for one; None if there is none."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while self.leader_id is None:
+                    await asyncio.sleep(0.01)
+        return self.leader_id
+
+    @property
+    def leader_http(self) -> str | None:
+        """Base URL of the leader's HTTP server; None if there is no leader, or it has sent none."""
+        leader = self.leader_id
+        return self._http_of(leader) if leader is not None else None
+
+    @property
+    def ready(self) -> bool:
+        """True if there is a leader and this node has caught up since it started."""
+        return self._core.synced and self.leader_id is not None
+
+    @property
+    def is_standing_copy(self) -> bool:
+        """True for a learner that stays one and has caught up since it started: it is there for
+        local reads, which need no leader.
+        """
+        me = self._core.members.newest.get(self._config.id)
+        return self._core.synced and me is not None and not (me.is_voter or me.becomes_voter)
+
+    def _http_of(self, node: str) -> str | None:
+        if node == self._config.id:
+            return self._config.http_url
+        hello = self._peers.hellos.get(node)
+        return hello.http_url if hello is not None else None
+
+    def _version_of(self, node: str) -> str | None:
+        if node == self._config.id:
+            return build_version()
+        hello = self._peers.hellos.get(node)
+        return version_told(hello.version, hello.level) if hello is not None else None
+
+    @property
+    def is_member(self) -> bool:
+        """True unless this node waits to be added, or was removed."""
+        is_refused = self.leader_id is None and self._peers.is_stranger
+        return self._core.members.is_listed and not is_refused
+
+    @property
+    def is_repairing(self) -> bool:
+        """True while the replacement of damaged data that was set aside is incomplete."""
+        return self._engine.recovered.folder.is_repairing
+
+    def cluster(self) -> ClusterStatus:
+        members, offsets_ms = self._core.members.newest.members, self._engine.clocks.offsets_ms()
+        return ClusterStatus(
+            self.cluster_id if self.fenced_by else self._engine.machine.cluster_id,
+            self._config.id,
+            self.leader_id,
+            self._core.term(),
+            self._core.commit_index(),
+            self._core.applied_index(),
+            self._engine.machine.feature_level,
+            [self._node_status(member, offsets_ms) for member in members],
+            self.waits_for(),
+            self.newest_backup_at,
+            self._oldest_record_at(),
+            [each for each in self.limits() if each.detail],
+            fenced_by=self.fenced_by,
+            replaces=[each.old_cluster_id for each in self._core.members.newest.successions],
+            other_clusters=self._peers.other_clusters.by_node(),
+            removed_jobs=[*self._engine.machine.groups.jobs.removed.recent.values()],
+            old_copies=self._engine.background.leftovers.overdue,
+        )
+
+    def other_cluster_of(self, node: str, within_s: float) -> str | None:
+        """Return the other cluster as whose node `node` has called within that time, if any."""
+        return self._peers.other_clusters.by_node(within_s).get(node)
+
+    def limits(self) -> list[LimitUse]:
+        """Return the use of every limit of the replicated state, as of some seconds ago."""
+        began = clock.now()
+        if began >= self._look_at:
+            self._limits = list(uses(self._engine.machine))
+            ended = clock.now()
+            self._look_at = ended + max(LIMITS_S, 100 * (ended - began))
+        return self._limits
+
+    @property
+    def newest_backup_at(self) -> int | None:
+        """Time at which the newest backup was noted, ms since the epoch; None if there was none."""
+        stream = self._engine.machine.streams.get(BACKUPS)
+        return stream.last_timestamp if stream is not None else None
+
+    def _oldest_record_at(self) -> int | None:
+        """Return the oldest record's append time, of the first streams: this runs every second."""
+        streams = islice(self._engine.machine.streams.values(), STREAMS_LOOKED_AT)
+        found = (next(iter(stream.segments), None) for stream in streams)
+        return min((segment.first_at for segment in found if segment is not None), default=None)
+
+    @property
+    def is_bootstrapping(self) -> bool:
+        """True if this node's disk is empty, and it waits for others to bootstrap a cluster."""
+        return self._core.members.may_bootstrap
+
+    def waits_for(self) -> dict[str, str]:
+        """Return the missing nodes with their problems while there is no leader, else nothing."""
+        if self.leader_id is not None or not self.is_member:
+            return {}
+        refused_by, reports = self._peers.refused_by, self._engine.background.reports
+        silent = {
+            voter: "does not answer"
+            for voter in self._core.members.newest.voters().keys() - {self._config.id}
+            if not reports.is_heard(voter)
+        }
+        awaited = silent | self._core.bootstrap.awaited()
+        return {
+            node: f"refuses this node: {refused_by[node]}" if node in refused_by else reason
+            for node, reason in awaited.items()
+        }
+
+    def vitals(self) -> Vitals:
+        """Return this node's figures for operators; works also before it has caught up."""
+        engine, machine = self._engine, self._engine.machine
+        background, capacity = engine.background, engine.background.capacity
+        streams = machine.streams.values()
+        now = machine.groups.now(engine.clocks.log_ms())
+        return Vitals(
+            engine.measures,
+            engine.recovered.wal.pending_bytes,
+            engine.batcher.held_bytes,
+            capacity.free_bytes,
+            capacity.is_short(),
+            capacity.is_full(),
+            capacity.full_in_ms(),
+            len(streams),
+            sum(stream.next_offset for stream in streams),
+            sum(stream.segments.size_bytes for stream in machine.with_sides()),
+            background.repairs.count,
+            background.repairs.unrepaired_count,
+            machine.recent.size_bytes,
+            machine.recent.hits,
+            machine.recent.misses,
+            background.compactor.is_passing,
+            len(machine.backlog.compactions),
+            len(machine.groups),
+            machine.groups.lag_max(machine.streams, now),
+            machine.groups.jobs.counts(now),
+            machine.groups.jobs.removed.totals,
+        )
+
+    def damaged(self, count_max: int) -> list[DamagedPlace]:
+        """Return the first `count_max` damaged places that are being repaired."""
+        return self._engine.background.repairs.places(count_max)
+
+    def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:
+        core, reports, node = self._core, self._engine.background.reports, member.id
+        is_here = node == self._config.id
+        is_heard = is_here or reports.is_heard(node)
+        match: int | None
+        seen_s: float | None
+        if is_here:
+            state, match = core.state_name(), self._engine.recovered.wal.durable_index
+            seen_s = 0.0
+        else:
+            state = "follower" if self.leader_id is not None and is_heard else "unknown"
+            state = "leader" if node == self.leader_id else state
+            match = core.match_index(node)
+            silences_s = (core.last_seen_s(node), reports.silence_s(node))
+            seen_s = min((each for each in silences_s if each is not None), default=None)
+        lag = self._engine.background.lag
+        is_follower = node == self._config.id and self.leader_id not in (None, node)
+        behind = lag.own if is_follower else lag.behind(node)
+        if match == 0 and behind is not None and not is_heard:
+            match = behind.has_index  # it has not answered this leader, but an earlier one
+        return NodeStatus(
+            id=node,
+            http=self._http_of(node),
+            raft=f"{member.host}:{member.port}",
+            role=member.role,
+            state=state,
+            match_index=match,
+            connected=is_heard,
+            last_seen_ms=None if seen_s is None else int(seen_s * 1000),
+            clock_offset_ms=offsets_ms.get(node),
+            version=self._version_of(node),
+            drained=member.is_drained,
+            round_trip_ms=reports.round_trip_ms(node),
+            behind_ms=None if behind is None else behind.ms,
+            behind_bytes=None if behind is None else behind.bytes,
+            **reports.health_of(node).status_fields(),
+        )

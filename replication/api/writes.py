@@ -1,0 +1,406 @@
+"""Writes, on the leader: the one place that says whether a command may come in."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, cast
+
+from ...storage.batches.codec import CODEC_KAFKA
+from ...storage.batches.record import Record, encode_records
+from .. import levels
+from ..config import Limits
+from ..engine.batcher import Pending, Settle
+from ..engine.engine import Engine
+from ..engine.guards import AppendCondition, Guard, UnlessRepeat, Verdict
+from ..errors import (
+    BatchTooLarge,
+    DiskFull,
+    NoLeader,
+    NotLeader,
+    NotReady,
+    OutcomeUnknown,
+    Refused,
+    ReplicationError,
+    ShuttingDown,
+    Throttled,
+)
+from ..model.types import Append, Receipt, StreamConfig, StreamInfo
+from ..raft.fence import why_fenced
+from ..runtime import clock
+from ..state.commands import (
+    AddPartitions,
+    AlterStream,
+    AppendBatch,
+    Command,
+    CreateStream,
+    DeleteGroup,
+    DeleteStream,
+    DeleteToken,
+    DropIndex,
+    EndTransaction,
+    RefuseParts,
+    Transact,
+    TrimStream,
+    check_readable,
+)
+from ..state.dedupe import body_digest
+from ..state.machine import StateMachine
+from ..state.repeats import FirstReceipt, may_be_repeat
+from .batch_reads import resolve
+from .conditions import Confirmed, guard_at_once, guard_of, passed_offset, unreached
+from .reads import Reads
+from .sizes import too_large
+
+LATE_S = 0.05
+"""Period of the check for commands that have timed out."""
+_TAKEN_WHEN_CRITICAL = (
+    *(TrimStream, DeleteStream, AlterStream, DropIndex, DeleteGroup),  # they free space
+    *(EndTransaction, RefuseParts, DeleteToken),
+    AppendBatch,  # only to system streams: `_excess_of` refuses clients' appends
+)
+
+
+class Writes:
+    """The leader's writes. All raise NotLeader, NoLeader, Throttled, ShuttingDown (certainly not
+    written), and OutcomeUnknown if leadership or `timeout_s` ends with the command in the log.
+    """
+
+    def __init__(self, limits: Limits, reads: Reads) -> None:
+        self._waiting_bytes_max = limits.uncommitted_bytes
+        self._reads = reads
+        self._engine: Engine
+        self.wall_ms: Callable[[], int]
+        """Returns the majority's wall time, ms since the epoch, which commands carry."""
+        self._is_closed = False
+        self._deadlines: dict[Pending, float] = {}
+        """Deadline of each command under way, by `clock.now`."""
+        self._is_watching = False
+
+    def attach(self, engine: Engine) -> None:
+        """Give commands to this engine from now on."""
+        self._engine = engine
+        self.wall_ms = engine.clocks.wall_ms
+
+    def close(self) -> None:
+        """Take no more commands."""
+        self._is_closed = True
+
+    @property
+    def append_bytes_max(self) -> int:
+        """Largest body of one append, or of all appends of a transaction; known on any node."""
+        return self._engine.machine.append_bytes_max
+
+    async def append(self, append: Append, *, timeout_s: float) -> Receipt:
+        """Append one batch, and return once it is durable on a majority and applied here.
+
+        Also raises BatchTooLarge, DiskFull and apply's refusals (certainly not written).
+        """
+        command = self._checked(append)
+        receipt = await self.call_if(command, len(append.body), _conditions_of(append), timeout_s)
+        return cast("Receipt", receipt)
+
+    def submit_append(self, append: Append, settle: Settle, *, timeout_s: float) -> None:
+        """Append a batch, for a caller that has no task to wait in.
+
+        An immediate refusal is raised. Else `settle` is called once, with the receipt or the
+        ReplicationError; at most `LATE_S` after the time is over. It gets None if conditions cannot
+        be judged without waiting: nothing was written, and `append` has to do it.
+        """
+        command, guard = self._checked(append), None
+        if append.conditions:
+            machine, searches = self._engine.machine, self._reads.searches
+            conditions = _conditions_of(append)
+            guard = guard_at_once(machine, searches, command, conditions, knows_all=self.knows_all)
+            if guard is None:
+                settle(None)
+                return
+
+        def settled(outcome: Any) -> None:
+            del self._deadlines[pending]
+            settle(None if outcome is Verdict.LOOK_AGAIN else outcome)
+
+        pending = self.submit(command, len(append.body), settled, guard)
+        self._end_after(timeout_s, pending)
+
+    def check_append(self, append: Append) -> None:
+        """Raise the refusal that the append would meet now, for a caller that holds it back."""
+        self.check_intake()
+        command, stream = self._checked(append), self._reads.find(append.stream)
+        refusal = self._excess_of(command) or stream.refusal_of(command, stream.next_offset)
+        if refusal is not None:
+            raise refusal
+
+    def _end_after(self, timeout_s: float, pending: Pending) -> None:
+        self._deadlines[pending] = clock.now() + timeout_s
+        if not self._is_watching:
+            self._watch()
+
+    def _watch(self) -> None:
+        """Time out late commands. One timer serves all: one each costs as much as queueing."""
+        now = clock.now()
+        for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
+            pending.settle(_late(pending))
+        self._is_watching = bool(self._deadlines)
+        if self._is_watching:
+            asyncio.get_running_loop().call_later(LATE_S, self._watch)
+
+    def _checked(self, append: Append) -> AppendBatch:
+        if len(append.body) > (limit := self._engine.machine.append_bytes_max):
+            raise BatchTooLarge(f"a batch of {len(append.body)} bytes", limit_bytes=limit)
+        if append.codec == CODEC_KAFKA:
+            check_kafka_level(self._engine.machine)
+        return batch_of(append, self.wall_ms(), append.idempotency_key)
+
+    async def create_stream(
+        self, name: str, config: StreamConfig, *, partitions: int | None = None, timeout_s: float
+    ) -> tuple[StreamInfo, bool]:
+        """Create a stream; return it, and False if it existed with the same config (and number of
+        partitions, if given). Raises StreamExists if it exists with another.
+        """
+        if partitions is not None:
+            check_kafka_level(self._engine.machine)
+        command = CreateStream(name, dict(config), self.wall_ms(), partitions)
+        return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
+
+    async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
+        """Grow a stream to `partitions` in all. UnknownStream; InvalidRequest if it has more."""
+        check_kafka_level(self._engine.machine)
+        await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
+
+    async def delete_stream(self, name: str, *, timeout_s: float) -> None:
+        await self.call(DeleteStream(name, self.wall_ms()), timeout_s)
+
+    async def alter_stream(
+        self, name: str, changes: StreamConfig, *, timeout_s: float
+    ) -> StreamInfo:
+        """Change some of a stream's settings, from the next append on. UnknownStream."""
+        command = AlterStream(name, dict(changes), self.wall_ms())
+        return cast("StreamInfo", await self.call(command, timeout_s))
+
+    async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
+        """Remove the records below `before`, for ever; return the log start offset, which may have
+        been above it already. UnknownStream, BeyondHighWatermark.
+        """
+        return cast("int", await self.call(TrimStream(name, before, self.wall_ms()), timeout_s))
+
+    async def note(
+        self,
+        stream: str,
+        text: bytes,
+        *,
+        config: StreamConfig | None = None,
+        key: str | None = None,
+        timeout_s: float,
+    ) -> Receipt:
+        """Append a record to a system stream, creating it if missing, even when the disks are too
+        full for clients' appends. `key` is an idempotency key.
+        """
+        if stream not in self._engine.machine.streams:
+            await self.create_stream(stream, config or {}, timeout_s=timeout_s)
+        append = Append(stream, encode_records([Record(text)]), 1, len(text))
+        command = batch_of(append, self.wall_ms(), key)
+        self._check_last_room(command)
+        return cast("Receipt", await self.call(command, timeout_s))
+
+    async def call(
+        self,
+        command: Command,
+        timeout_s: float,
+        *,
+        body_bytes: int = 0,
+        guard: Guard | UnlessRepeat | None = None,
+    ) -> Any:
+        """Have the command applied and return its result, or raise its refusal. With a guard the
+        result may be `Verdict.LOOK_AGAIN`: judge the conditions anew.
+        """
+        settled = asyncio.get_running_loop().create_future()
+        pending = self.submit(command, body_bytes, partial(resolve, settled), guard)
+        self._end_after(timeout_s, pending)
+        try:
+            outcome = await settled
+        finally:
+            del self._deadlines[pending]
+            pending.abandon()
+        if isinstance(outcome, ReplicationError):
+            raise outcome
+        return outcome
+
+    async def call_if(
+        self,
+        command: AppendBatch | Transact,
+        body_bytes: int,
+        conditions: Sequence[AppendCondition],
+        timeout_s: float,
+    ) -> Any:
+        """Do `call` if the conditions hold. Also raises ConditionFailed and a search's errors."""
+        if not conditions:
+            return await self.call(command, timeout_s, body_bytes=body_bytes)
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        outcome: Any = Verdict.LOOK_AGAIN
+        while outcome is Verdict.LOOK_AGAIN:
+            guard = await self._judged(command, conditions, deadline)
+            outcome = await self.call(
+                command, deadline - loop.time(), body_bytes=body_bytes, guard=guard
+            )
+        return outcome
+
+    async def _judged(
+        self,
+        command: AppendBatch | Transact,
+        conditions: Sequence[AppendCondition],
+        deadline: float,
+    ) -> Guard | UnlessRepeat:
+        """Check the conditions now, and return the guard that judges the command in its turn."""
+        machine, knew_all = self._engine.machine, self.knows_all()
+        try:
+            self.check_intake()
+            async with asyncio.timeout_at(deadline):
+                return await guard_of(
+                    machine,
+                    self._reads.searches,
+                    command,
+                    conditions,
+                    knows_all=self.knows_all,
+                )
+        except TimeoutError:
+            raise Throttled("its conditions could not be judged in time") from None
+        except Refused as refusal:
+            if knew_all and not refusal.retriable:
+                recheck = partial(unreached, machine, conditions)
+                final = recheck if recheck() is not None else partial(_same, refusal)
+                confirmed = Confirmed(self._engine, final, Verdict.LOOK_AGAIN)
+                return self._unless_repeat(command, confirmed.judge)
+            # A new leader judged by a state that may lack entries: its refusal is not final.
+            verdict = refusal if knew_all else Verdict.LOOK_AGAIN
+            return self._unless_repeat(command, lambda: verdict)
+
+    def _unless_repeat(
+        self, command: Command, judge_new: Callable[[], Refused | Verdict]
+    ) -> UnlessRepeat:
+        return UnlessRepeat(command, judge_new, self._engine.machine, knows_all=self.knows_all)
+
+    def knows_all(self) -> bool:
+        """Return whether every entry that is not applied yet was proposed here, in this term."""
+        core = self._engine.core
+        return core.is_leader and self._engine.machine.applied_term == core.term()
+
+    def submit(
+        self,
+        command: Command,
+        body_bytes: int,
+        settle: Settle,
+        guard: Guard | UnlessRepeat | None = None,
+    ) -> Pending:
+        """Admit a command or raise its refusal; `settle` gets the outcome later, once.
+
+        A refusal for the disks' or the stream's size, or for a passed `if_offset`, may reach
+        `settle` too: only later is it certain that the command is no repeat.
+        """
+        engine = self._engine
+        if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
+            check_readable(command)
+            self._check_last_room(command)
+        try:
+            self.check_intake()
+        except Throttled as refusal:
+            # A repeat is answered from the state and adds no load: do not throttle it.
+            if isinstance(engine.machine.repeat_of(command), FirstReceipt):
+                guard = self._unless_repeat(command, partial(_same, refusal))
+            elif not isinstance(command, RefuseParts):  # the next leader must know of the throttled
+                raise
+        else:
+            adds_records = body_bytes > 0 and isinstance(command, AppendBatch | Transact)
+            excess = self._excess_of(command) if adds_records else None
+            if isinstance(excess, DiskFull) and not may_be_repeat(command):
+                raise excess
+            otherwise = Verdict.HOLDS if guard is None else Verdict.LOOK_AGAIN
+            is_plain = isinstance(command, AppendBatch) and command.if_offset is None
+            if excess is not None:
+                guard = self._unless_repeat(command, lambda: self._excess_of(command) or otherwise)
+            elif not is_plain and passed_offset(engine.machine, command) is not None:
+                passed = partial(passed_offset, engine.machine, command)
+                guard = self._unless_repeat(command, Confirmed(engine, passed, otherwise).judge)
+        pending = Pending(command, body_bytes, settle, guard)
+        engine.submit(pending)
+        return pending
+
+    def _check_last_room(self, command: Command) -> None:
+        """Raise DiskFull for a command that would take the room which freeing space needs."""
+        capacity = self._engine.background.capacity
+        if not capacity.is_critical() or not self._engine.core.is_leader:
+            return
+        if capacity.last_room_bytes() < 0:
+            detail = "the leader's disk has no room to log a command"
+        elif isinstance(command, _TAKEN_WHEN_CRITICAL):
+            return
+        else:
+            detail = "the leader's disk has room only for commands that free space"
+        raise DiskFull(detail, free_bytes=capacity.free_bytes)
+
+    def _excess_of(self, command: Command) -> Refused | None:
+        """Return the refusal of records that are too much for the disks or for their stream."""
+        engine = self._engine
+        if engine.batcher.held_bytes > engine.background.room_bytes:
+            return DiskFull(
+                "too little room on the disks of a majority",
+                free_bytes=engine.background.capacity.free_bytes,
+            )
+        return too_large(engine.machine.streams, command)
+
+    def check_intake(self) -> None:
+        """Raise the error that keeps this node from taking a command, if there is one."""
+        if self._is_closed:
+            raise ShuttingDown("this node is shutting down")
+        core = self._engine.core
+        if not core.is_leader:
+            if core.members.fenced_by is not None:
+                raise NoLeader(why_fenced(core.members.fenced_by))
+            leader = core.leader_id()
+            raise NotLeader(leader) if leader is not None else NoLeader("nobody leads right now")
+        waiting_bytes = self._engine.batcher.held_bytes
+        if waiting_bytes > self._waiting_bytes_max:
+            raise Throttled("too many appends wait for their majority", waiting_bytes=waiting_bytes)
+
+
+def check_kafka_level(machine: StateMachine) -> None:
+    """Raise NotReady until all members know the commands for Kafka (feature level 5)."""
+    if machine.feature_level < levels.KAFKA:
+        raise NotReady("a member of the cluster runs an older build, which knows nothing of Kafka")
+
+
+def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> AppendBatch:
+    """Return the command that carries out `append`."""
+    stamp = append.producer
+    return AppendBatch(
+        append.stream,
+        append.body,
+        append.count,
+        append.record_bytes_max,
+        now_ms,
+        append.max_timestamp,
+        append.if_offset,
+        (stamp.id, stamp.epoch, stamp.sequence) if stamp is not None else None,
+        idempotency_key,
+        body_digest(append.body) if append.digest is None else append.digest,
+        append.codec,
+        append.keyless,
+    )
+
+
+def _conditions_of(append: Append) -> list[AppendCondition]:
+    return [AppendCondition(append.stream, each, None) for each in append.conditions]
+
+
+def _same(refusal: Refused) -> Refused:
+    """Return `refusal`: a judgement that stays the same whenever it is asked for."""
+    return refusal
+
+
+def _late(pending: Pending) -> ReplicationError:
+    """Return the error for a command that has timed out."""
+    if pending.proposed:
+        return OutcomeUnknown("no majority answered in time; it may still commit")
+    return Throttled("the leader did not get to it in time")

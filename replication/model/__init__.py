@@ -1,0 +1,1 @@
+"""Value types shared by the state machine, the API and the protocols."""

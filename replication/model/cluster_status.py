@@ -1,0 +1,138 @@
+"""The answer of `GET /v1/cluster`, and the health that each node reports for it.
+
+A new field is declared here, filled in `api/status.py` (a node's health: `engine/reports.py`),
+and added to `client/models/cluster.py`. Health is declared in `Health` and in `NodeStatus`, under
+one name.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+import msgspec
+
+from ...common.removed_jobs import RemovedJobs
+from ...storage.numbers import Number
+from .limits import LimitUse
+
+
+class Health(msgspec.Struct, frozen=True, array_like=True):
+    """A node's report on itself, as sent to its peers; `NodeStatus` describes the fields.
+
+    Fields travel by position: add new ones at the end, with the default None for "not reported".
+    """
+
+    uptime_ms: Number | None = None
+    disk_free_bytes: Number | None = None
+    disk_bytes: Number | None = None
+    fsync_p99_us: Number | None = None
+    disk_is_short: bool | None = None
+    disk_full_in_ms: Number | None = None
+    damaged_places: Number | None = None
+    file_limit: Number | None = None
+    settings: dict[str, int] | None = None
+    open_files: Number | None = None
+
+    def status_fields(self) -> dict[str, Any]:
+        """Return the fields under the names and in the units of `NodeStatus`."""
+        fields = msgspec.structs.asdict(self)
+        fsync_us = fields.pop("fsync_p99_us")
+        return fields | {"fsync_p99_ms": None if fsync_us is None else fsync_us / 1000}
+
+
+@dataclass(frozen=True, slots=True)
+class NodeStatus:
+    """One member, as the answering node sees it. The fields from `uptime_ms` to `settings` are null
+    if the member is silent, or runs a build that does not report them.
+    """
+
+    id: str
+    """The node's name in the cluster."""
+    http: str | None
+    """Base URL that the node advertises; null until it has been heard from."""
+    raft: str
+    """HOST:PORT at which the node listens for its peers."""
+    role: str
+    """`voter` or `learner`."""
+    state: str
+    """`leader`, `follower`, `candidate`, or `unknown` if the answering node cannot tell."""
+    match_index: int | None
+    """Raft index of the newest entry known to be on the node's disk."""
+    connected: bool
+    """True if the answering node hears from it; false also for one that hangs or is frozen."""
+    last_seen_ms: int | None
+    """Time since the node was last heard from."""
+    clock_offset_ms: int | None
+    """Lead of the node's wall clock over the majority's; null if it was not heard from lately."""
+    version: str | None
+    """Version of the node's build; null until it is heard from, or if its build reports none."""
+    drained: bool
+    """True if the node leaves leadership to others."""
+    uptime_ms: int | None
+    """Time since the node's process started."""
+    disk_free_bytes: int | None
+    """Free space on the node's data disk."""
+    disk_bytes: int | None
+    """Size of the node's data disk."""
+    fsync_p99_ms: float | None
+    """99th percentile of recent fsyncs of the write-ahead log; null if nothing was written."""
+    round_trip_ms: float | None
+    """Round-trip time between the answering node and this one."""
+    disk_is_short: bool | None
+    """True if space is low: appends are refused while a majority, or the leader, says so."""
+    disk_full_in_ms: int | None
+    """Time until `disk_is_short`, if the disk keeps filling as it did in each of the last six
+    hours, or on each of the last three days; null if it did not.
+    """
+    damaged_places: int | None
+    """Number of damaged places in the node's files that are being repaired."""
+    file_limit: int | None
+    """Number of files that the node's process may open."""
+    settings: dict[str, int] | None
+    """Node settings that should be equal on all nodes, by name; in ms or bytes."""
+    behind_ms: int | None = None
+    """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader knows it
+    of the others, also of a silent one. A follower knows its own, from the leader's last report.
+    """
+    behind_bytes: int | None = None
+    """Size of the committed entries that the node lacks; known like `behind_ms`."""
+    open_files: int | None = None
+    """Number of files and sockets that the node's process has open."""
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    cluster_id: str | None
+    node: str
+    """Id of the answering node."""
+    leader: str | None
+    """Id of the leader, as far as the answering node knows."""
+    term: int
+    commit_index: int
+    applied_index: int
+    """Raft index of the newest entry that the answering node has applied."""
+    feature_level: int
+    """Feature level that all members understand."""
+    nodes: list[NodeStatus]
+    """All members."""
+    waits_for: dict[str, str]
+    """Missing nodes that an election needs, each with its problem; empty if there is a leader."""
+    newest_backup_at: int | None = None
+    """Time at which the newest backup was noted, ms since the epoch; null: there was none."""
+    oldest_record_at: int | None = None
+    """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
+    limits: list[LimitUse] = field(default_factory=list)
+    """Limits of which 80 % or more is used; see the [table of limits](limits.md)."""
+    certificate_fault: str | None = None
+    """Reason that the answering node cannot use the TLS files on its disk; null if it can."""
+    fenced_by: str | None = None
+    """Id of the cluster that has replaced this one, if the answering node is fenced."""
+    replaces: list[str] = field(default_factory=list)
+    """Ids of the clusters that this one has replaced by forced recovery, and fences."""
+    other_clusters: dict[str, str] = field(default_factory=dict)
+    """Members and former members that now call as nodes of another cluster, each with its id."""
+    removed_jobs: list[RemovedJobs] = field(default_factory=list)
+    """Unfinished jobs that the answering node saw removed within the last hour."""
+    old_copies: dict[str, str] = field(default_factory=dict)
+    """Copies of data that the answering node has kept for over a day: the reason, by path."""

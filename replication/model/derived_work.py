@@ -1,0 +1,41 @@
+"""Errors in work that is derived from stored records: counted and logged, never fatal."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from ...storage.errors import Damaged, Poisoned
+from .measures import DerivedWork, Measures
+
+logger = logging.getLogger(__name__)
+
+DISK_ERRORS: Final = (OSError, Damaged, Poisoned)
+"""Errors that concern the disk, not the records on it; derived work does not absorb them."""
+FAILED: Final = "%s of stream %s failed: %s"
+UNDECODABLE: Final = (
+    "index %s of stream %s lacks records: the batch at offset %s cannot be decoded (%s)"
+)
+"""Log messages that can recur many times a second; the node limits their rate."""
+_NAMES: Final = {"jobs": "job dispatch", "conversion": "format conversion"}
+
+
+def report(measures: Measures, work: DerivedWork, stream: str, error: Exception) -> None:
+    """Count and log an error; on the event loop."""
+    measures.derived_work_errors[work] += 1
+    reason = f"{type(error).__name__}: {error!s:.200}"
+    logger.error(
+        FAILED, _NAMES.get(work, work), stream, reason, extra={"stream": stream}, exc_info=error
+    )
+
+
+@contextmanager
+def reported(measures: Measures, work: DerivedWork, stream: str) -> Iterator[None]:
+    """Report an error of the block, and raise it: the request that needed the result fails."""
+    try:
+        yield
+    except Exception as error:
+        report(measures, work, stream, error)
+        raise

@@ -1,0 +1,134 @@
+"""Leader epochs, by which Kafka's consumers notice that the records they read are gone (KIP-320).
+
+A consumer's position is an offset and the epoch of the record before it. It asks where that epoch
+ended whenever it hears of a higher one, and it ignores a leader with a lower one. So the epochs of
+a name may only rise, also when its stream or its whole cluster is made anew, or restored.
+
+- A stream's first epoch is the number of seconds from 2025 to its creation, and each Raft term
+  adds one. That is above the epochs of any earlier cluster with less than an election a second.
+- A restore or a forced recovery is a *fork*: the old cluster may have gone on beyond this data. The
+  epochs jump to the clock there, and so pass those that the old cluster gave.
+- A stream from feature level 5 has the Raft term as its epoch, until a fork.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from operator import attrgetter
+from typing import Annotated, Final
+
+import msgspec
+
+from ...storage.numbers import Number
+
+UNSET: Final = 0
+"""An epoch that no stream has, as terms begin at 1. Go's clients send it when they know none."""
+EPOCH_MAX: Final = 2**31 - 1
+TERMS_KEPT: Final = 16
+"""Terms whose first offset a stream remembers. An older epoch seems to end later than it did."""
+AHEAD_MAX: Final = 1_000
+"""Limit of the deleted streams that `FirstEpochs` knows by name."""
+_CLOCK_ZERO_MS: Final = 1_735_689_600_000
+_CLOCK_MAX: Final = 2_000_000_000
+"""The last second that counts, in 2088: a wrong clock must leave room for elections."""
+
+
+class Start(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The offset at which a term began in a stream, and that term's epoch."""
+
+    term: Number
+    epoch: Number
+    offset: Number
+
+    def epoch_in(self, term: int) -> int:
+        return min(self.epoch + term - self.term, EPOCH_MAX)
+
+
+class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A stream's epochs. Immutable, so that a snapshot may share it."""
+
+    forks: Annotated[tuple[Start, ...], msgspec.Meta(min_length=1)] = (Start(0, 0, 0),)
+    """The stream's creation, and each fork since."""
+    terms: tuple[Start, ...] = ()
+    """The newest terms in which records were appended."""
+
+    @property
+    def first(self) -> int:
+        """The first epoch since the newest fork; since its creation if the stream has none."""
+        return self.forks[-1].epoch
+
+    def of(self, term: int) -> int:
+        """Return the epoch of a Raft term."""
+        at = bisect_right(self.forks, term, key=attrgetter("term"))
+        return self.forks[max(at - 1, 0)].epoch_in(term)
+
+    def written(self, term: int, offset: int) -> Epochs:
+        """Return the epochs after an append at `offset`."""
+        if self.terms and self.terms[-1].term == term:
+            return self
+        return Epochs(self.forks, (*self.terms, Start(term, self.of(term), offset))[-TERMS_KEPT:])
+
+    def forked(self, term: int, epoch: int, offset: int) -> Epochs:
+        """Return the epochs after a fork at `offset`; `term` gets `epoch`, or a higher one."""
+        return Epochs((*self.forks, Start(term, max(epoch, self.of(term)), offset)), self.terms)
+
+    def is_former(self, epoch: int) -> bool:
+        """Return whether `epoch` is of an earlier stream of this name, or from before a fork."""
+        return UNSET < epoch < self.first
+
+    def end_of(self, epoch: int, term: int, offsets: range) -> tuple[int, int] | None:
+        """Return the newest epoch up to `epoch` and the offset behind it; None for a future one.
+
+        `offsets` are those that the stream keeps in the current `term`. As in Kafka, an epoch from
+        before the stream ends at the first of them.
+        """
+        if epoch == UNSET:
+            return epoch, offsets.stop
+        if not 0 <= epoch <= self.of(term):
+            return None
+        later = (each.offset for each in (*self.forks, *self.terms) if each.epoch > epoch)
+        end = max(min(later, default=offsets.stop), offsets.start)
+        at = bisect_right(self.forks, epoch, key=attrgetter("epoch"))
+        if 0 < at < len(self.forks):
+            epoch = min(epoch, self.of(self.forks[at].term - 1))
+        return epoch, end
+
+    def is_foreign(self, epoch: int, offset: int, term: int, log_start_offset: int) -> bool:
+        """Return whether the position lies behind other records than the stream's, in `term`.
+
+        An election does not count: some clients commit with one epoch for as long as they run.
+        """
+        if epoch == UNSET or offset <= log_start_offset:
+            return False
+        if epoch > self.of(term):
+            return self.first != UNSET  # terms are compared with nothing, as below level 6
+        return any(each.epoch > epoch and each.offset < offset for each in self.forks)
+
+
+class FirstEpochs(msgspec.Struct, array_like=True):
+    """The source of new streams' first epochs: the clock, unless a deleted stream got further."""
+
+    floor: Number = 1
+    """An epoch above those of all deleted streams, except the ones in `ahead`."""
+    ahead: dict[str, Number] = {}
+    """Last epoch by name. Without names, frequent deletions would push all epochs off the clock."""
+
+    def of(self, name: str, timestamp: int) -> int:
+        """Return the first epoch of a stream that is created, or forked, at this time."""
+        return max(self.floor, _seconds(timestamp), self.ahead.get(name, 0) + 1)
+
+    def note_deleted(self, name: str, epoch: int, timestamp: int) -> None:
+        if _seconds(timestamp) > self.floor:
+            self.floor = _seconds(timestamp)
+            self.ahead = {each: last for each, last in self.ahead.items() if last >= self.floor}
+        if epoch >= self.floor:
+            self.ahead[name] = epoch
+        if len(self.ahead) > AHEAD_MAX:
+            self.floor, self.ahead = max(self.ahead.values()) + 1, {}
+
+    def copy(self) -> FirstEpochs:
+        return FirstEpochs(self.floor, self.ahead.copy())
+
+
+def _seconds(timestamp: int) -> int:
+    return min((timestamp - _CLOCK_ZERO_MS) // 1000, _CLOCK_MAX)

@@ -1,0 +1,149 @@
+"""A node's counters about itself: cheap enough to be always on, and read on demand."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final, Literal, TypeAlias, get_args
+
+from ..runtime import clock
+from .open_jobs import JobCounts
+
+FLUSH_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0)
+
+DerivedWork: TypeAlias = Literal["index", "compaction", "jobs", "conversion"]
+"""Work that is computed from stored records, and whose failure must not stop the node."""
+
+RECENT_S: Final = 60.0
+"""Age up to which a duration counts as recent."""
+RECENT_MAX: Final = 1000
+"""Maximum number of recent durations that are kept."""
+
+
+class Durations:
+    """A histogram of durations, with the recent ones kept for quantiles."""
+
+    def __init__(self, bounds_s: Sequence[float]) -> None:
+        self.bounds_s = bounds_s
+        """Upper bounds of the buckets: inclusive, ascending, in seconds; infinity is implied."""
+        self.sum_s = 0.0
+        self._counts = [0] * (len(bounds_s) + 1)
+        self._recent: deque[tuple[float, float]] = deque(maxlen=RECENT_MAX)
+        """Pairs of end time and duration."""
+
+    def add(self, seconds: float) -> None:
+        self._counts[bisect_left(self.bounds_s, seconds)] += 1
+        self.sum_s += seconds
+        self._recent.append((clock.now(), seconds))
+
+    def recent(self, share: float, within_s: float = RECENT_S) -> float | None:
+        """Return the quantile `share` (below 1) of the recent durations; None if there are none."""
+        now = clock.now()
+        while self._recent and self._recent[0][0] < now - RECENT_S:
+            self._recent.popleft()
+        seconds = sorted(seconds for at, seconds in self._recent if at >= now - within_s)
+        return seconds[int(share * len(seconds))] if seconds else None
+
+    def cumulated(self) -> Iterator[tuple[float, int]]:
+        """Yield each bound, infinity last, with the number of durations up to it."""
+        count = 0
+        for bound_s, inside in zip((*self.bounds_s, float("inf")), self._counts, strict=True):
+            count += inside
+            yield bound_s, count
+
+
+@dataclass(slots=True)
+class Measures:
+    """Counters since the process started. Changed on the event loop only."""
+
+    started_at: float = field(default_factory=lambda: clock.now())
+    """Start of the process, by `clock.now`."""
+    open_files: int | None = None
+    file_limit: int | None = None
+    """Number of files that the process may open; None if it was not looked up."""
+    flushes: Durations = field(default_factory=lambda: Durations(FLUSH_BOUNDS_S))
+    """Durations of writes of the write-ahead log, with their fdatasync."""
+    flushed_bytes: int = 0
+    checkpoints: int = 0
+    checkpoint_s: float | None = None
+    """Duration of the last checkpoint."""
+    repaired_bytes: int = 0
+    """Bytes written in place of damaged ones."""
+    scrubbed_bytes: int = 0
+    """Bytes read in the background to look for damage."""
+    compacted_bytes: int = 0
+    """Bytes read by compaction, to plan and to merge."""
+    compaction_written_bytes: int = 0
+    """Bytes of the segments that compaction wrote on this node."""
+    compactions: int = 0
+    """Number of runs of segments that compaction merged on this node."""
+    compaction_removed_records: int = 0
+    compaction_s: float = 0.0
+    """Total duration of compaction's steps, including their wait for the streams' worker thread."""
+    damaged_checkpoints: int = 0
+    """Number of checkpoints that were found damaged and rewritten."""
+    derived_work_errors: dict[DerivedWork, int] = field(
+        default_factory=lambda: dict.fromkeys(get_args(DerivedWork), 0)
+    )
+    """Number of errors that affected one record, stream or index, by kind of work."""
+
+
+@dataclass(frozen=True, slots=True)
+class DamagedPlace:
+    """Bytes of a stream that cannot be read here, and are fetched from another node."""
+
+    stream: str | None
+    """Name of the stream; None if it was deleted meanwhile."""
+    segment: int
+    """Base offset of the segment."""
+    position: int
+    """Position in the segment's file of the first damaged batch."""
+    offset: int
+    """Offset of the first damaged batch."""
+    reason: str
+    """Description of the damage."""
+    copies: dict[str, str]
+    """State of each other node's copy when it was last asked, by node."""
+
+
+@dataclass(frozen=True, slots=True)
+class Vitals:
+    """A replica's current figures for operators, besides its `ClusterStatus`."""
+
+    measures: Measures
+    wal_pending_bytes: int
+    """Bytes in the write-ahead log's buffer that are not durable yet."""
+    waiting_bytes: int
+    """Bytes of appends that are queued or uncommitted, on the leader."""
+    disk_free_bytes: int | None
+    """Free space on the data disk; None before it is first measured."""
+    disk_is_short: bool
+    disk_is_full: bool
+    disk_full_in_ms: int | None
+    """Time until space is short, if the disk keeps filling as it has for hours; else None."""
+    stream_count: int
+    record_count: int
+    """Number of records ever appended to the streams, removed ones included."""
+    stream_bytes: int
+    damaged_places: int
+    unrepaired_places: int
+    """Number of damaged places for which no other node has had a good copy so far."""
+    cached_bytes: int
+    """Bytes of batches kept in memory for readers."""
+    cache_hits: int
+    """Number of batch reads answered from memory."""
+    cache_misses: int
+    """Number of batch reads that went to a file."""
+    is_compacting: bool
+    """True while this node leads a compaction pass."""
+    compactions_waiting: int
+    """Number of committed compactions still to be applied to this node's files."""
+    group_count: int
+    group_lag_max: int
+    """Largest lag of any group in any stream, in records."""
+    jobs: JobCounts
+    """Unfinished jobs of all groups, by state."""
+    removed_jobs: dict[str, int]
+    """Number of jobs whose records were removed before they were done, by reason."""

@@ -1,0 +1,336 @@
+"""Values that cross the border between the front end and the replication layer."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import msgspec
+
+from ...storage.batches.batch import Batch
+from ...storage.batches.codec import CODEC_NONE
+from ...storage.indexes.values import TermType
+from ...storage.numbers import Number
+from .open_jobs import JobCounts
+
+StreamConfig = Mapping[str, int | str | bool]
+"""A stream's settings by their public names (`retention.ms` …), with defaults filled in."""
+
+
+class ProducerStamp(msgspec.Struct, frozen=True):
+    """The identity of a producer's batch, by which it is appended at most once."""
+
+    id: int
+    epoch: int
+    sequence: int
+    """Number of the batch among those that this producer sent to this stream, from 0."""
+
+
+class AskedTerm(msgspec.Struct, frozen=True):
+    """A term of a query as a client gave it: a secondary index has one of these values."""
+
+    index: str | None
+    """Name of the secondary index; None for the key."""
+    values: Sequence[tuple[bytes, TermType]]
+
+
+AskedItems = Sequence[Sequence[AskedTerm]]
+"""A query: a record matches if it meets all terms of any item."""
+
+
+@dataclass(frozen=True, slots=True)
+class NoRecord:
+    """A condition: no record after an offset matches a query."""
+
+    items: AskedItems
+    after: int
+    """The offset; -1 requires that there is no such record at all."""
+    is_query: bool = True
+    """False for a key or a single value, which need no feature level."""
+    stream_id: str | None = None
+    """The identity that the stream must have; None for any. Without items, only this is checked."""
+
+    @classmethod
+    def with_value(
+        cls, value: bytes, after: int, index: str | None = None, type_: TermType = "auto"
+    ) -> NoRecord:
+        """Return the condition on one value of a secondary index, or without one on a key."""
+        return cls([[AskedTerm(index, [(value, type_)])]], after, is_query=False)
+
+
+class Append(msgspec.Struct, frozen=True):
+    """One atomic batch on its way into a stream."""
+
+    stream: str
+    body: bytes
+    """Records as `storage.batches.record` packs them, then compressed as `codec` says."""
+    count: int
+    record_bytes_max: int
+    """Size of the largest record, for the stream's `max.message.bytes`; from Kafka, the batch's."""
+    max_timestamp: int | None = None
+    """Largest timestamp a record carries, ms since the epoch; None if no record carries one."""
+    if_offset: int | None = None
+    conditions: tuple[NoRecord, ...] = ()
+    producer: ProducerStamp | None = None
+    idempotency_key: str | None = None
+    codec: int = CODEC_NONE
+    digest: bytes | None = None
+    """`body_digest` of the uncompressed body (None if `body` is that), or a Kafka batch's own."""
+    keyless: int = 0
+    """Number of records without a key: a compacted stream refuses a batch that has any."""
+
+
+@dataclass(frozen=True, slots=True)
+class Receipt:
+    """The acknowledgement of an appended batch; its offsets never change."""
+
+    stream: str
+    first_offset: int
+    """Offset of the batch's first record."""
+    last_offset: int
+    """Offset of the batch's last record."""
+    count: int
+    """Number of records in the batch."""
+    timestamp: int
+    """Append time by the leader's clock, ms since the epoch."""
+    term: int
+    index: int
+    duplicate: bool
+    id: str | None
+    """Id of the stream; null for a repeated transaction that an older build carried out."""
+    durability: str = "quorum"
+    """`quorum`: the batch is on the disks of a majority."""
+
+
+@dataclass(frozen=True, slots=True)
+class StreamInfo:
+    id: str
+    """Id of the stream, unique across names and clusters."""
+    name: str
+    config: StreamConfig
+    log_start_offset: int
+    high_watermark: int
+    bytes: int
+    """Size on each node's disk."""
+    segments: int
+    """Number of segment files."""
+    last_timestamp: int | None
+    """Timestamp of the newest record, ms since the epoch; null if there never was one."""
+    partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
+    """Names of the partitions, if there are several; the other fields describe the one asked for.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class OffsetCommit:
+    """A group's progress in a stream: all records below `offset` are done."""
+
+    group: str
+    stream: str
+    offset: int
+    lease: int | None = None
+    """Number of the committer's lease; None is refused while any member holds one."""
+    stream_id: str | None = None
+    """A condition: the commit is refused if the stream has another id."""
+    metadata: str = ""
+    """Any text, stored and returned with the offset."""
+    leader_epoch: int | None = None
+    """Leader epoch of the record before the offset (`epochs.py`)."""
+    may_be_ahead: bool = False
+    """True to accept an offset beyond the stream's end, or a negative one."""
+
+
+@dataclass(frozen=True, slots=True)
+class CommitReceipt:
+    group: str
+    stream: str
+    offset: int
+    """The committed offset: all records below it are done."""
+    high_watermark: int
+    lag: int
+    """Number of records from `offset` to the high watermark."""
+    term: int
+    index: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseGrant:
+    group: str
+    stream: str
+    member: str
+    """Name of the lease's holder."""
+    lease: int
+    """A fencing token, usable in other systems too: larger than that of every earlier lease."""
+    expires_in_ms: int
+    """Time until the lease ends, unless it is renewed."""
+    offset: int | None
+    """The group's committed offset, where reading continues; null if nothing is committed."""
+    high_watermark: int
+    term: int
+    index: int
+    id: str
+    """Id of the stream."""
+    metadata: str = ""
+    """Text that came with the commit of `offset`."""
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseInfo:
+    member: str
+    """Name of the lease's holder."""
+    expires_in_ms: int
+    """Time left by the answering node's clock; 0 if expired, so that the next to ask gets it."""
+
+
+@dataclass(frozen=True, slots=True)
+class GroupPosition:
+    """A group's progress in one stream."""
+
+    group: str
+    stream: str
+    id: str
+    """Id of the stream."""
+    offset: int | None
+    """The committed offset; null if a lease was taken but nothing is committed yet."""
+    committed_at: int | None
+    """Timestamp of the commit, ms since the epoch."""
+    log_start_offset: int
+    high_watermark: int
+    lag: int
+    """Number of records from `offset` to the high watermark, trimmed ones included; without a
+    commit, of all kept records. If workers share the stream: of due records that no worker holds.
+    """
+    lease: LeaseInfo | None
+    """The lease whose holder alone may commit; null if anybody may."""
+    index: int
+    """Raft index that the answering node has applied."""
+    metadata: str = ""
+    """Text that came with the commit; Kafka's clients and readers of the one order send one."""
+    leader_epoch: int | None = None
+    """Leader epoch of the record before `offset`; only Kafka's clients send one."""
+    jobs: JobCounts | None = None
+    """Unfinished jobs by state; null if no workers share the stream."""
+    negative_offset: int | None = None
+    """The number that a Kafka client committed in place of an offset, such as -2 for the earliest
+    record; `offset` is null then.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class GroupInfo:
+    name: str
+    streams: list[GroupPosition]
+    """The group's progress in each stream."""
+
+
+class LeasedJobs(msgspec.Struct, frozen=True, array_like=True):
+    """Records that were handed out to a worker together."""
+
+    lease: Number
+    offsets: list[Number]
+
+
+class ReturnedJobs(msgspec.Struct, frozen=True, array_like=True):
+    lease: Number
+    offsets: list[Number]
+    delay_ms: Number
+    """Time for which no worker gets the jobs."""
+    is_tried: bool
+    """True if the attempt counts."""
+
+
+class DoneJobs(msgspec.Struct, frozen=True, array_like=True):
+    """Jobs that a transaction marks as done, if the rest of it succeeds."""
+
+    group: str
+    stream: str
+    lease: Number
+    offsets: list[Number]
+
+
+@dataclass(frozen=True, slots=True)
+class JobsWork:
+    """A worker's request: its reports on jobs, and how many more it wants."""
+
+    group: str
+    stream: str
+    member: str
+    """The worker's name, for people to read."""
+    take: int
+    """Maximum number of jobs to hand out."""
+    ttl_ms: int
+    """Duration, from now, of the lease on the new and the kept jobs."""
+    done: list[LeasedJobs]
+    kept: list[LeasedJobs]
+    """Jobs that the worker is still working on."""
+    returned: list[ReturnedJobs]
+    begun: Sequence[LeasedJobs] = ()
+    """Prefetched jobs that the worker begins now."""
+    is_ahead: bool = False
+    """True if the new jobs are prefetched, and reported as begun later. Below feature level 6 they
+    all count as begun at once.
+    """
+
+
+@dataclass(frozen=True, slots=True)
+class TakenJobs:
+    """The answer to a worker's request: its new jobs, and those that it lost."""
+
+    group: str
+    stream: str
+    lease: int | None
+    """Number of the lease on the new jobs; None if there are none."""
+    expires_in_ms: int
+    """Time until other workers get the jobs, unless they are done or kept."""
+    jobs: list[tuple[int, int]]
+    """Each job's offset, with its number of attempts including this one."""
+    lost: list[int]
+    """Offsets of jobs that other workers got, because this one held them too long."""
+    offset: int
+    """The group's committed offset: all records below it are done."""
+    term: int
+    index: int
+    suspects: list[int] | None = None
+    """Offsets of the new jobs with which a worker once fell silent; None below feature level 6."""
+
+
+@dataclass(frozen=True, slots=True)
+class Transaction:
+    """Appends, commits and jobs that happen all or not at all."""
+
+    appends: list[Append]
+    """The batches. Their own `idempotency_key` is ignored: the transaction has one."""
+    commits: list[OffsetCommit]
+    idempotency_key: str | None = None
+    jobs: Sequence[DoneJobs] = ()
+    producer: tuple[int, int] | None = None
+    """Id and epoch of the producer whose open transaction this commits (`replica.producers`)."""
+
+
+@dataclass(frozen=True, slots=True)
+class TransactionReceipt:
+    appends: list[Receipt]
+    """One receipt for each append."""
+    commits: list[CommitReceipt]
+    """One receipt for each offset commit."""
+    term: int
+    index: int
+    duplicate: bool
+    durability: str = "quorum"
+    """`quorum`: the transaction is on the disks of a majority."""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadResult:
+    """Whole batches that cover the range asked for: the first may begin before `offset`."""
+
+    id: str
+    """Id of the stream."""
+    batches: list[Batch]
+    log_start_offset: int
+    high_watermark: int
+    index: int
+    """Raft index that this node had applied when it answered the read."""
+    term: int
+    lag_ms: int
+    """Milliseconds since this node last heard from the leader; 0 on the leader."""

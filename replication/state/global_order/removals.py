@@ -1,0 +1,91 @@
+"""Removals: trims and deletions, kept so that readers of the one order hear of what they missed.
+
+A reader of one stream notices a trim by its offsets. A reader of many has only a Raft index, and no
+trace of a deleted stream. Kept from feature level 6 on; changed in apply only.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Final, TypeAlias
+
+import msgspec
+
+from cute_logger.storage.numbers import Number
+
+from ..stream import Stream
+
+DELETIONS_MAX: Final = 10_000
+"""Deleted streams that are remembered by name."""
+
+
+class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The records that a stream has lost."""
+
+    name: str
+    stream_id: Number
+    through: Number
+    """Raft index of the newest of them; after a trim, of the newest record in its segment."""
+    at: Number
+    """Raft index of the entry that removed that record."""
+    since: Number = 0
+    """The stream's `first_index`."""
+    deleted_at: Number = 0
+    """Raft index of the stream's deletion, 0 while it exists; behind `at` if trims had emptied it.
+    """
+
+
+_Rows: TypeAlias = tuple[list[Removal], list[Removal], Removal | None]
+"""Trims, deletions, and the forgotten ones."""
+
+
+class RemovalRows(msgspec.Struct, frozen=True, array_like=True, tag=45):
+    """All removals, as a checkpoint keeps them."""
+
+    rows: _Rows
+
+
+class Removals:
+    def __init__(self) -> None:
+        self.trims: dict[int, Removal] = {}
+        """The newest trim of each stream that exists, by stream id."""
+        self._deletions: deque[Removal] = deque()
+        self.forgotten: Removal | None = None
+        """All deletions that are too old for the table, as one without a name."""
+
+    def note_trim(self, stream: Stream, before: int, index: int) -> None:
+        """Note that entry `index` is about to remove the records below offset `before`."""
+        row = stream.segments.row_at(before - 1)
+        through = stream.segments.last_index if row is None else row.last_index
+        self.trims[stream.id] = Removal(stream.name, stream.id, through, index, stream.first_index)
+
+    def note_deletion(self, stream: Stream, index: int) -> None:
+        """Note that entry `index` deletes the stream."""
+        if stream.log_start_offset < stream.next_offset:
+            self.note_trim(stream, stream.next_offset, index)
+        lost = self.trims.pop(stream.id, None)
+        if lost is None:
+            return
+        self._deletions.append(msgspec.structs.replace(lost, deleted_at=index))
+        if len(self._deletions) > DELETIONS_MAX:
+            oldest = self._deletions.popleft()
+            through = max(oldest.through, self.forgotten.through if self.forgotten else 0)
+            self.forgotten = Removal("", 0, through, oldest.deleted_at)
+
+    def deletions_after(self, index: int) -> Iterator[Removal]:
+        """Yield the deletions of streams with records behind entry `index`, the newest first."""
+        since = takewhile(lambda each: each.deleted_at > index, reversed(self._deletions))
+        return (each for each in since if each.through > index)
+
+    def dump(self) -> RemovalRows | None:
+        """Return the checkpoint's section; None if empty, as older builds do not know it."""
+        if not (self.trims or self._deletions):
+            return None
+        return RemovalRows(([*self.trims.values()], [*self._deletions], self.forgotten))
+
+    def load(self, rows: _Rows) -> None:
+        trims, deletions, self.forgotten = rows
+        self.trims = {each.stream_id: each for each in trims}
+        self._deletions = deque(deletions)

@@ -1,0 +1,1 @@
+"""This node's stream files: writing, indexing, compacting, repairing."""

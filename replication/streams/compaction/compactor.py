@@ -1,0 +1,441 @@
+"""Compacts streams, in the background.
+
+    leader   due_pass → PassWork: which records stay? → the new segment, durable, under no name yet
+               → CompactStream through the log → apply: the list of segments changes, at once
+    all      machine.backlog.compactions → RunWork: make the same of the same → compare → swap
+
+The leader has its segment already and only puts it in its place. All steps are short jobs on the
+streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
+
+Links are settled in the same way (`settling.py`). A pass may take hours, so the leader takes turns
+between its steps and those of a link. A link that waits for room holds up its stream's runs, and on
+the leader new passes.
+
+A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
+read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
+that is whole, it keeps what it has. The same goes for a merge that raises. If a step of the leader
+raises, that stream is left out for a while. Only the disk's errors stop the node.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+from cute_logger.storage.errors import DamagedBatch
+from cute_logger.storage.segments.offset_index import POSITION_MAX
+
+from ... import levels
+from ...model.derived_work import report
+from ...raft.messages import RepairData, RepairRead
+from ...runtime import clock
+from ...runtime.runtime import WorkerThread
+from ...state.commands import CompactStream
+from ...state.compacted_run import CompactedRun
+from ...state.disk_backlog import PendingRun
+from ...state.segment_table import SegmentRow
+from ...state.stream import Stream
+from ...transport.fetcher import PIECE_BYTES, Fetcher, Steps
+from ..disk.capacity import Capacity
+from ..disk.work_context import WorkContext
+from ..repair.repairs import Repairs
+from .fetched_segment import FetchedSegment
+from .merging import LinkWork, Outcome, PassWork, RunWork, Step, or_error
+from .schedule import due_ends, due_pass
+from .settling import ROOM_FACTOR, NoRoom, due_link
+
+logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
+
+STEP_BYTES_MIN = 16 << 10
+"""Bytes that a step is charged at least, however little it read."""
+LATE_S_MAX = 1.0
+WAIT_S = 0.05
+"""Pause while segments are on their way to the files."""
+AGAIN_S = 1.0
+"""Pause after a failure."""
+FAILED_PAUSE_S = 60.0
+"""Time for which the leader leaves out a stream on which one of its steps has raised."""
+NO_ROOM_S = 60.0
+"""Pause after a pass that found the disk full."""
+BEHIND_MAX = 16
+"""Pending runs beyond which the compactor works without pauses; those that wait for room count."""
+FIRST_REQUEST = 1 << 32
+"""Start of the compactor's request numbers, above those of repairs."""
+
+
+@dataclass(eq=False)
+class _Draft:
+    """The leader's work on new segments: a pass, or the settling of a link."""
+
+    work: PassWork | LinkWork
+    proposed: CompactedRun | None = None
+    """The run that has to be applied and swapped in before the work goes on."""
+    agreed: CompactedRun | None = None
+    """The newest of its runs that was applied."""
+
+
+class Compactor:
+    def __init__(
+        self, context: WorkContext, repairs: Repairs, capacity: Capacity, log_ms: Callable[[], int]
+    ) -> None:
+        self._jobs = context.jobs
+        self._core = context.core
+        self._machine = context.machine
+        self._stream_files = context.stream_files
+        self._limits = context.limits
+        self._measures = context.measures
+        self._propose = context.propose
+        self._wake = context.wake
+        self._repairs = repairs
+        self._capacity = capacity
+        self._log_ms = log_ms
+        self._is_busy = False
+        self._step_began = 0.0
+        self._next_at = 0.0
+        self._look_at = clock.now() + self._limits.compaction_period_s
+        self._work: RunWork | None = None
+        self._drafts: deque[_Draft] = deque()
+        """A pass and a link at most, the next in turn first."""
+        self._settle_at = 0.0
+        self._settled_last = 0
+        """Id of the stream whose link this node began to settle last."""
+        self._failed_at: dict[int, float] = {}
+        """Time of the last error in a step of the leader, by stream id."""
+        self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
+
+    @property
+    def is_passing(self) -> bool:
+        """True while this node, as the leader, makes a compaction pass."""
+        return any(isinstance(each.work, PassWork) for each in self._drafts)
+
+    def no_room(self) -> NoRoom | None:
+        """Return a link that this node would settle now if its disk had room; None without one."""
+        machine = self._machine
+        waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
+        links = [
+            (of, run.size_bytes)
+            for of, run in waiting
+            if run.side or machine.backlog.has_too_many_runs
+        ]
+        is_settling = any(isinstance(each.work, LinkWork) for each in self._drafts)
+        if self._core.is_leader and machine.sides and not is_settling:
+            plan = due_link(machine.streams.values(), self._settled_last)
+            if plan is not None and not self._has_room(plan.link.size_bytes):
+                links.append((plan.stream_id, plan.link.size_bytes))
+        if not links:
+            return None
+        (stream_id, size), free_bytes = links[0], self._capacity.free_bytes or 0
+        name = next(each.name for each in machine.streams.values() if each.id == stream_id)
+        return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs)
+
+    def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
+        """Begin the next step if it is due.
+
+        A snapshot counts on the files that are there: no pass is made while this node `is_serving`
+        one, and no segment is swapped while it `is_fetching` one.
+        """
+        self._fetcher.stop_waiting(now)
+        if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
+            return
+        self._step_began = now
+        if (self._work or self._drafts) and self._capacity.is_critical():
+            self._give_up_room(now)
+        if self._machine.backlog.compactions:
+            self._do_run()
+            return
+        self._forget_work()  # if there is any, its stream was deleted
+        if not self._core.is_leader or self._machine.applied_term != self._core.term():
+            self._end(*self._drafts)
+            return
+        # Their records were trimmed or deleted before the run could be done.
+        self._end(
+            *(each for each in self._drafts if each.proposed and each.proposed is each.agreed)
+        )
+        if not is_serving:
+            self._do_draft(now)
+
+    def _give_up_room(self, now: float) -> None:
+        """Remove unfinished segments and begin no pass for a while: trims need the last room."""
+        if self._drafts:
+            logger.warning("compaction is put off: the disk is full", extra={"for_s": NO_ROOM_S})
+            self._look_at = now + NO_ROOM_S
+        self._forget_work()
+        self._end(*self._drafts)
+
+    def on_data(self, peer: str, message: RepairData) -> bool:
+        """Take a copy; return False if it answers a repair's request instead."""
+        if message.request < FIRST_REQUEST:
+            return False
+        self._fetcher.answered(peer, message)
+        return True
+
+    def _run(self, job: Callable[[], Any], done: Callable[[Future[Any]], None]) -> None:
+        self._is_busy = True
+        self._jobs.run(WorkerThread.STREAMS, job, done)
+
+    def _spend(self, size: int) -> None:
+        self._is_busy = False
+        self._measures.compacted_bytes += size
+        now = clock.now()
+        self._measures.compaction_s += now - self._step_began
+        if len(self._machine.backlog.compactions) > BEHIND_MAX:
+            self._next_at = now
+        else:
+            pause_s = max(size, STEP_BYTES_MIN) / self._limits.compaction_bytes_per_s
+            self._pause_until(max(self._next_at, now - LATE_S_MAX) + pause_s)
+
+    def _pause_until(self, when: float) -> None:
+        self._next_at = when
+        self._jobs.call_at(when, self._wake)
+
+    # ---- committed runs, on every node
+
+    def _first_runs(self) -> Iterator[PendingRun]:
+        """Yield each stream's oldest pending run: only a stream's own runs have an order."""
+        seen = set()
+        for stream_id, run in self._machine.backlog.compactions:
+            if stream_id not in seen:
+                seen.add(stream_id)
+                yield stream_id, run
+
+    def _waits(self, run: CompactedRun) -> bool:
+        """Return whether the run is not begun, and has no room."""
+        if self._work is not None and self._work.run is run:
+            return False
+        size = run.size_bytes
+        fits = self._has_room(size) if run.side else not self._capacity.is_critical(size)
+        return not fits and not any(each.proposed == run for each in self._drafts)
+
+    def _next_run(self) -> PendingRun | None:
+        """Return the run under way, else the first that can be done; None if all wait for room."""
+        work = self._work
+        if work is not None and any(
+            run is work.run for _, run in self._machine.backlog.compactions
+        ):
+            return work.stream_id, work.run
+        streams = {each.id: each for each in self._machine.streams.values()}
+        for stream_id, run in self._first_runs():
+            # A run whose records were all trimmed takes no room.
+            if not self._waits(run) or streams[stream_id].segments.row_at(run.base_offset) is None:
+                return stream_id, run
+        return None
+
+    def _do_run(self) -> None:
+        pending = self._next_run()
+        if pending is None:
+            self._forget_work()
+            self._end(*self._drafts)
+            return
+        stream_id, run = pending
+        if self._row_of(stream_id, run) is None:
+            self._forget_work()
+            self._finish(stream_id, lambda each: each is run)
+            return
+        work = self._work
+        if work is None or work.run is not run:
+            self._forget_work()
+            made = None
+            own = next((each for each in self._drafts if each.proposed == run), None)
+            if own is None:
+                # Another leader's run: the segments that the drafts look at are about to change.
+                self._end(*self._drafts)
+            else:
+                made, own.proposed = own.work.hand_over(), None
+                if run.side:
+                    self._end(own)
+                    self._settle_at = 0.0
+            work = self._work = RunWork(self._stream_files, stream_id, run, made)
+        self._run(partial(or_error, work.step), partial(self._run_stepped, work))
+
+    def _run_stepped(self, work: RunWork, done: Future[tuple[int, Outcome] | Exception]) -> None:
+        result = done.result()
+        if isinstance(result, DamagedBatch):
+            self._spend(0)
+            self._forget_work()
+            self._pause_until(clock.now() + AGAIN_S)
+            self._repairs.report(work.stream_id, result, partial(self._repaired, work))
+            return
+        if isinstance(result, Exception):
+            self._spend(0)
+            self._forget_work()
+            self._pause_until(clock.now() + AGAIN_S)
+            if self._is_next(work.run):
+                streams = self._machine.streams.values()
+                name = next(each.name for each in streams if each.id == work.stream_id)
+                report(self._measures, "compaction", name, result)
+                self._begin_fetch(work.stream_id, work.run)
+            return
+        size, outcome = result
+        self._spend(size)
+        if not self._is_next(work.run):
+            self._forget_work()
+        elif outcome is Outcome.DONE:
+            self._measures.compactions += 1
+            self._measures.compaction_written_bytes += work.bytes_written
+            self._measures.compaction_removed_records += work.records_removed
+            self._finish(work.stream_id, lambda each: each is work.run)
+        elif outcome is Outcome.WAITS:
+            self._pause_until(clock.now() + WAIT_S)
+        elif outcome is Outcome.DIFFERS:
+            logger.error(
+                "compaction came to something else than on the leader",
+                extra={"stream_id": work.stream_id, "reason": f"offset {work.run.base_offset}"},
+            )
+            self._forget_work()
+            self._begin_fetch(work.stream_id, work.run)
+
+    def _is_next(self, run: CompactedRun) -> bool:
+        """Return whether the run is still the next to do; its stream may have been deleted."""
+        pending = self._next_run()
+        return pending is not None and pending[1] is run
+
+    def _row_of(self, stream_id: int, run: CompactedRun) -> SegmentRow | None:
+        """Return the segment that stands for a run by now; None if all of it was trimmed."""
+        for stream in self._machine.streams.values():
+            if stream.id == stream_id:
+                return stream.segments.row_at(run.base_offset)
+        return None
+
+    def _finish(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
+        self._work = None
+        self._machine.compacted(stream_id, done)
+        self._wake()
+
+    def _repaired(self, work: RunWork, is_repaired: bool) -> None:
+        """Fetch the run's result if its inputs cannot be repaired: peers have compacted theirs."""
+        if not is_repaired and self._is_next(work.run) and not self._is_busy:
+            self._begin_fetch(work.stream_id, work.run)
+
+    def _begin_fetch(self, stream_id: int, run: CompactedRun) -> None:
+        row = self._row_of(stream_id, run)
+        if row is not None and not self._fetcher.is_busy:
+            self._end(*self._drafts)  # the swap will move their cursors
+            self._fetcher.begin(self._fetch(stream_id, row))
+
+    def _fetch(self, stream_id: int, row: SegmentRow) -> Steps:
+        """Take a segment from one of the other nodes, piece by piece."""
+        for peer in self._core.connected_members():
+            segment = FetchedSegment(self._stream_files, stream_id, row)
+            outcome = Outcome.GOES_ON
+            while outcome is Outcome.GOES_ON:
+                wanted = (stream_id, segment.due_offset, PIECE_BYTES, row.generation)
+                answer = yield self._fetcher.ask(peer, RepairRead, *wanted)
+                if answer is None or answer.data is None:
+                    break
+                outcome = yield partial(segment.add, answer.data)
+            if outcome is Outcome.DONE:
+                # It stands for all runs in its range, also those that were agreed upon since.
+                self._finish(
+                    stream_id,
+                    lambda run: (
+                        row.base_offset <= run.base_offset < row.end_offset
+                        and run.generation <= row.generation
+                    ),
+                )
+                return
+            self._jobs.run(WorkerThread.STREAMS, segment.abandon)
+        self._pause_until(clock.now() + AGAIN_S)
+
+    def _forget_work(self) -> None:
+        work, self._work = self._work, None
+        if work is not None:
+            self._jobs.run(WorkerThread.STREAMS, work.abandon)
+
+    # ---- drafts, on the leader
+
+    def _do_draft(self, now: float) -> None:
+        for kind, due in (PassWork, self._due_pass), (LinkWork, self._due_link):
+            if not any(isinstance(each.work, kind) for each in self._drafts) and (work := due(now)):
+                self._drafts.append(_Draft(work))
+        draft = next((each for each in self._drafts if each.proposed is None), None)
+        if draft is not None:
+            self._drafts.rotate(-1)
+            self._run(partial(or_error, draft.work.step), partial(self._draft_stepped, draft))
+
+    def _due_pass(self, now: float) -> PassWork | None:
+        if now < self._look_at or self._capacity.is_critical():
+            return None
+        self._look_at = now + self._limits.compaction_period_s
+        streams = self._machine.streams.values()
+        if self._machine.feature_level >= levels.IDLE_COMPACTION:
+            for end in due_ends(streams, self._log_ms()):
+                self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
+        plan = due_pass(self._workable(now), self._log_ms())
+        if plan is None:
+            return None
+        plan = plan._replace(keeps_places=self._machine.feature_level >= levels.GLOBAL_ORDER)
+        return PassWork(self._stream_files, plan, self._limits.compaction_keys_max)
+
+    def _due_link(self, now: float) -> LinkWork | None:
+        if not self._machine.sides or now < self._settle_at:
+            return None
+        self._settle_at = now + AGAIN_S  # unless this one is settled
+        plan = due_link(self._workable(now), self._settled_last)
+        if plan is None or not self._has_room(plan.link.size_bytes):
+            return None
+        self._settled_last = plan.stream_id
+        return LinkWork(self._stream_files, plan)
+
+    def _workable(self, now: float) -> Iterator[Stream]:
+        """Return the streams on which no step has failed lately."""
+        failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
+        self._failed_at = failed
+        return (each for each in self._machine.streams.values() if each.id not in failed)
+
+    def _has_room(self, size: int) -> bool:
+        capacity = self._capacity
+        return (capacity.free_bytes or 0) > ROOM_FACTOR * size and not capacity.is_critical(size)
+
+    def _draft_stepped(self, draft: _Draft, done: Future[Step | Exception | None]) -> None:
+        step, work = done.result(), draft.work
+        if isinstance(step, Exception):
+            self._spend(0)
+            self._end(draft)
+            if isinstance(step, DamagedBatch):
+                self._repairs.report(work.plan.stream_id, step)
+            else:
+                self._failed_at[work.plan.stream_id] = clock.now()
+                report(self._measures, "compaction", work.plan.name, step)
+            return
+        self._spend(step.size if step is not None else 0)
+        if draft not in self._drafts:
+            return
+        if step is None:
+            self._end(draft)
+        elif step.below is not None and isinstance(work, PassWork):
+            if step.below > work.plan.cleaned_until:
+                self._agree(draft, None, step.below)
+            self._end(draft)
+        elif step.run is not None:
+            if step.run.size_bytes > POSITION_MAX:
+                logger.warning("a segment does not get smaller", extra={"stream": work.plan.name})
+                self._end(draft)
+                return
+            draft.proposed = step.run
+            self._agree(draft, step.run, 0)
+
+    def _agree(self, draft: _Draft, run: CompactedRun | None, cleaned_until: int) -> None:
+        plan = draft.work.plan
+        command = CompactStream(plan.name, plan.stream_id, run, cleaned_until, self._log_ms())
+        size = len(run.bitmap) if run is not None else 0
+        self._propose(command, size, partial(self._agreed, draft, run))
+
+    def _agreed(self, draft: _Draft, run: CompactedRun | None, outcome: object) -> None:
+        if run is None:
+            # There may be more, if this pass could not go all the way.
+            self._look_at = clock.now()
+        elif outcome is True:
+            draft.agreed = run
+        elif run is draft.proposed:
+            self._end(draft)
+
+    def _end(self, *drafts: _Draft) -> None:
+        for draft in drafts:
+            if draft in self._drafts:
+                self._drafts.remove(draft)
+                self._jobs.run(WorkerThread.STREAMS, draft.work.abandon)

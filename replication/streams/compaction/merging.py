@@ -1,0 +1,265 @@
+"""Merges old segments into compacted ones: `PassWork` on the leader, `RunWork` on every node.
+
+Everything here blocks and runs on the streams thread, a short step at a time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from enum import Enum
+from typing import NamedTuple, TypeVar
+
+from cute_logger.storage.compaction.bitmap import (
+    BitmapReader,
+    WrongBitmap,
+    pack_bitmap,
+    unpack_bitmap,
+)
+from cute_logger.storage.compaction.merge import Made, Merge, Run, swap
+from cute_logger.storage.compaction.planner import PlannedMerge, Planner
+from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
+from cute_logger.storage.log.log import Log
+from cute_logger.storage.segments.names import SegmentName
+
+from ...model.derived_work import DISK_ERRORS
+from ...state.compacted_run import CompactedRun
+from ..disk.stream_files import StreamFiles
+from .schedule import Pass
+from .settling import DueLink, Move, run_for
+
+STEP_BYTES = 64 << 10
+
+T = TypeVar("T")
+
+
+class Outcome(Enum):
+    GOES_ON = "goes on"
+    WAITS = "the segments are not written yet"
+    DONE = "done"
+    DIFFERS = "not what the leader made"
+
+
+def or_error(step: Callable[[], T]) -> T | Exception:
+    """Take a step; return damage, to be repaired, and any error that is not the disk's.
+
+    A failed swap poisons its log, so the node still stops at its next write to that stream.
+    """
+    try:
+        return step()
+    except DamagedBatch as damage:
+        return damage
+    except DISK_ERRORS:
+        raise
+    except Exception as error:
+        return error
+
+
+def run_of(run: CompactedRun) -> Run:
+    return Run(run.base_offset, run.end_offset, run.generation)
+
+
+def made_of(run: CompactedRun) -> Made:
+    return Made(run.size_bytes, run.records, run.digest, run.bridge)
+
+
+class RunWork:
+    """One run on this node: make the leader's segment again, or take `made`, and swap it in."""
+
+    def __init__(
+        self,
+        files: StreamFiles,
+        stream_id: int,
+        run: CompactedRun,
+        made: Merge | Move | None = None,
+    ) -> None:
+        self.stream_id = stream_id
+        self.run = run
+        self._files = files
+        self._merge = made
+        self._bitmap: BitmapReader | None = None
+
+    def step(self) -> tuple[int, Outcome]:
+        """Take a step; return the bytes read and the outcome. DamagedBatch: begin anew."""
+        log = self._files.log(self.stream_id)
+        if log is None:
+            return 0, Outcome.WAITS
+        if is_done(log, self.run.name):
+            self.abandon()
+            return 0, Outcome.DONE
+        if self._merge is None:
+            names = [each.name for each in log.sealed_segments()]
+            if self.run.inputs[-1] not in names:
+                return 0, Outcome.WAITS
+            try:
+                self._merge = self._begin(log)
+            except ValueError:
+                return 0, Outcome.DIFFERS
+        size = 0
+        if self._merge.made is None:
+            try:
+                size = self._make(self._merge)
+            except WrongBitmap:
+                return 0, Outcome.DIFFERS
+            if self._merge.made is None:
+                return size, Outcome.GOES_ON
+        if self._merge.made != made_of(self.run):
+            return size, Outcome.DIFFERS
+        swap(log, run_of(self.run), self._merge.made, settles=bool(self.run.side))
+        return size, Outcome.DONE
+
+    def _begin(self, log: Log) -> Merge | Move:
+        if self.run.side:
+            return Move(self._files, log, self.run.base_offset)
+        self._bitmap = BitmapReader(unpack_bitmap(self.run.bitmap))
+        return Merge(log, run_of(self.run), keeps_places=self.run.keeps_places)
+
+    def _make(self, merge: Merge | Move) -> int:
+        if isinstance(merge, Move):
+            return merge.step()
+        assert self._bitmap is not None
+        return merge.step(STEP_BYTES, self._bitmap)
+
+    @property
+    def bytes_written(self) -> int:
+        """Size of the new segment that this node made."""
+        made = self._merge.made if self._merge is not None else None
+        return made.size if made is not None else 0
+
+    @property
+    def records_removed(self) -> int:
+        """Number of records that this node left out of the new segment."""
+        merge = self._merge
+        if merge is None or merge.made is None:
+            return 0
+        return merge.records_before - merge.made.records
+
+    def abandon(self) -> None:
+        if self._merge is not None:
+            self._merge.abandon()
+            self._merge = None
+
+
+def is_done(log: Log, name: SegmentName) -> bool:
+    """Return whether the log has this segment, or a later generation of it."""
+    return any(
+        each.base_offset <= name.base_offset < each.next_offset
+        and each.generation >= name.generation
+        for each in log.sealed_segments()
+    )
+
+
+class Step(NamedTuple):
+    """The result of one step of a pass."""
+
+    size: int
+    run: CompactedRun | None = None
+    """A run that is made and durable; it has to be committed before the next step."""
+    below: int | None = None
+    """Offset below which everything was judged, if the pass has ended."""
+
+
+class PassWork:
+    """One pass of the leader over a stream: judges its records, and makes new segments."""
+
+    def __init__(self, files: StreamFiles, plan: Pass, keys_max: int) -> None:
+        self.plan = plan
+        self._files = files
+        self._keys_max = keys_max
+        self._planner: Planner | None = None
+        self._is_scanned = False
+        self._planned: PlannedMerge | None = None
+        self._bitmap: BitmapReader | None = None
+        self._merge: Merge | None = None
+
+    def step(self) -> Step | None:
+        """Take a step; None if the segments are gone, or not written yet. Raises DamagedBatch."""
+        log = self._files.log(self.plan.stream_id)
+        if log is None:
+            return None
+        try:
+            return self._step(log)
+        except OffsetOutOfRange:
+            return None
+
+    def _step(self, log: Log) -> Step | None:
+        if self._planner is None:
+            sealed = log.sealed_segments()
+            if not sealed or sealed[-1].next_offset < self.plan.end_offset:
+                return None
+            self._planner = Planner(
+                log,
+                cleaned_until=self.plan.cleaned_until,
+                end_offset=self.plan.end_offset,
+                tombstones_below=self.plan.tombstones_below,
+                keys_max=self._keys_max,
+                segment_bytes_max=self.plan.segment_bytes_max,
+            )
+        if self._merge is not None:
+            return self._make()
+        if not self._is_scanned:
+            size = self._planner.scan(STEP_BYTES)
+            self._is_scanned = size is None
+            return Step(size or 0)
+        judged = self._planner.judge(STEP_BYTES)
+        if judged is None:
+            return Step(0, below=self._planner.below)
+        size, planned = judged
+        if planned is not None:
+            self._planned, self._bitmap = planned, BitmapReader(planned.bitmap)
+            self._merge = Merge(log, planned.run, keeps_places=self.plan.keeps_places)
+        return Step(size)
+
+    def _make(self) -> Step:
+        assert self._merge is not None
+        assert self._planned is not None
+        assert self._bitmap is not None
+        size = self._merge.step(STEP_BYTES, self._bitmap)
+        made, planned = self._merge.made, self._planned
+        if made is None:
+            return Step(size)
+        names = [each.name for each in planned.segments]
+        bitmap = pack_bitmap(planned.bitmap)
+        end_offset = planned.segments[-1].next_offset
+        first_offset = self._merge.first_offset or 0
+        run = CompactedRun(names, end_offset, bitmap, *made, first_offset, self.plan.keeps_places)
+        return Step(size, run)
+
+    def hand_over(self) -> Merge | None:
+        """Give the finished merge away, to be swapped in."""
+        merge, self._merge = self._merge, None
+        return merge
+
+    def abandon(self) -> None:
+        if self._merge is not None:
+            self._merge.abandon()
+            self._merge = None
+
+
+class LinkWork:
+    """The leader's settling of one link; to the compactor it is a pass with a single run."""
+
+    def __init__(self, files: StreamFiles, plan: DueLink) -> None:
+        self.plan = plan
+        self._files = files
+        self._move: Move | None = None
+
+    def step(self) -> Step | None:
+        """Take a step; None if the link is gone, or not written yet. Raises DamagedBatch."""
+        log, link = self._files.log(self.plan.stream_id), self.plan.link
+        if log is None or not log.first_offset <= link.base_offset < log.log_end_offset:
+            return None
+        self._move = self._move or Move(self._files, log, link.base_offset)
+        try:
+            size = self._move.step()
+        except OffsetOutOfRange:
+            return None
+        return Step(size, run_for(link, self._move.made) if self._move.made else None)
+
+    def hand_over(self) -> Move | None:
+        """Give the finished segment away, to be swapped in."""
+        move, self._move = self._move, None
+        return move
+
+    def abandon(self) -> None:
+        if (move := self.hand_over()) is not None:
+            move.abandon()

@@ -1,0 +1,85 @@
+"""The compaction schedule: the stream that the leader compacts next, and how far.
+
+Only the leader asks, now and then. What it proposes says which records stay, so replicas compact by
+that entry alone, and all of this may change between versions. Ages are measured in log time, as for
+retention.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from ...state import settings as policy
+from ...state.commands import EndSegment
+from ...state.stream import SEGMENT_BYTES_MAX, Stream
+
+
+class Pass(NamedTuple):
+    """One pass of compaction over a stream."""
+
+    name: str
+    stream_id: int
+    cleaned_until: int
+    end_offset: int
+    """End offset of the last segment that takes part."""
+    tombstones_below: int
+    segment_bytes_max: int
+    urgency: float
+    """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
+    keeps_places: bool = False
+    """True if merged records keep their places in the one order, as in `CompactedRun`."""
+
+
+def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
+    """Return the most urgent pass at log time `now_ms`, if any is due."""
+    due = (found for stream in streams if (found := pass_over(stream, now_ms)) is not None)
+    return max(due, key=lambda each: each.urgency, default=None)
+
+
+def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
+    """Yield an `EndSegment` for each quiet stream: only sealed segments can be compacted."""
+    for stream in streams:
+        is_compacted = policy.compacts(stream.config) and not policy.is_immutable(stream.config)
+        if is_compacted and stream.has_overdue_segment(now_ms):
+            yield EndSegment(stream.name, stream.id, stream.next_offset, now_ms)
+
+
+def pass_over(stream: Stream, now_ms: int) -> Pass | None:
+    """Return the pass that is due over one stream.
+
+    Segments whose newest record is younger than `min.compaction.lag.ms` take no part, nor do those
+    from the first link on. What is new has to be `min.cleanable.dirty.ratio` of the rest, or older
+    than `max.compaction.lag.ms`.
+    """
+    if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
+        return None
+    lag_ms_min = stream.number("min.compaction.lag.ms", 0)
+    lag_ms_max = stream.number("max.compaction.lag.ms")
+    clean_bytes = dirty_bytes = end_offset = 0
+    oldest: int | None = None
+    for row in stream.segments.sealed():
+        if row.end_offset <= stream.cleaned_until:
+            clean_bytes += row.size_bytes
+            continue
+        is_young = lag_ms_min and now_ms - row.last_at < lag_ms_min
+        if is_young or row.end_offset > stream.settled_until:
+            break
+        dirty_bytes += row.size_bytes
+        end_offset = row.end_offset
+        oldest = row.first_at if oldest is None else oldest
+    if oldest is None:
+        return None
+    ratio = dirty_bytes / (clean_bytes + dirty_bytes)
+    is_overdue = 0 <= lag_ms_max < now_ms - oldest
+    if ratio < policy.ratio(stream.config) and not is_overdue:
+        return None
+    return Pass(
+        stream.name,
+        stream.id,
+        stream.cleaned_until,
+        end_offset,
+        stream.tombstones_below(now_ms),
+        stream.number("segment.bytes", SEGMENT_BYTES_MAX),
+        ratio + is_overdue,
+    )

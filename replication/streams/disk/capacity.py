@@ -1,0 +1,128 @@
+"""The disk's free room, tracked so that appends are refused before a write can fail.
+
+The disk is asked once a second; in between, what goes to the write-ahead log is counted off twice,
+because a stream's file will hold it too. There are four marks:
+
+    short      below the reserve     no appends are taken while a majority or the leader is short
+    full       below an eighth       a follower gets entries only if no majority has room
+    critical   below a 32nd          a leader takes only commands that free space; compaction waits
+    the floor  `FLOOR_BYTES`         a full node takes no entry that would pass it
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+
+from cute_logger.storage.filesystem import FileSystem
+from cute_logger.storage.folder.ballast import RESERVE_SHARE, BallastFiles
+
+from ...runtime import clock
+from ...runtime.runtime import Jobs, WorkerThread
+from .forecast import Forecast
+
+LOOK_S = 1.0
+COPIES = 2
+FULL_SHARE = 8
+"""Divisor of the reserve: with less than that share free, the disk counts as full."""
+CRITICAL_SHARE = 32
+FLOOR_BYTES = 512 * 1024
+"""Room that entries leave for votes, and for the step in which the write-ahead log grows."""
+
+
+class Capacity:
+    def __init__(
+        self,
+        files: FileSystem,
+        path: str,
+        reserve_bytes: int,
+        jobs: Jobs,
+        forecast: Forecast,
+        deferred_bytes: Callable[[], int] = int,
+    ) -> None:
+        """`deferred_bytes`, called on the streams thread: written bytes that take no room yet."""
+        self._deferred_bytes = deferred_bytes
+        self._ballast = files if isinstance(files, BallastFiles) else None
+        self._files = files
+        self._path = path
+        self.reserve_bytes = reserve_bytes
+        self._jobs = jobs
+        self._forecast = forecast
+        self._free_bytes: int | None = None
+        self._ballast_bytes = 0
+        self.disk_bytes: int | None = None
+        """Size of the disk; None before the first look."""
+        self._spent_bytes = 0
+        self._looking = False
+        self._look_at = float("-inf")
+
+    def poll(self) -> None:
+        """Measure the disk if `LOOK_S` has passed, or if a write has found it full."""
+        if self._ballast is not None and (left := self._ballast.left_bytes) is not None:
+            self._ballast.left_bytes = None
+            self._free_bytes, self._ballast_bytes, self._look_at = 0, left, float("-inf")
+        if not self._looking and clock.now() >= self._look_at:
+            self._looking = True
+            spent = self._spent_bytes
+            self._jobs.run(WorkerThread.STREAMS, self._look, partial(self._seen, spent))
+
+    def _look(self) -> tuple[int, int, int]:
+        ballast, deferred = self._ballast, self._deferred_bytes()
+        ballast_bytes = ballast.refill(self.reserve_bytes, deferred) if ballast is not None else 0
+        free_bytes = self._files.free_bytes(self._path) - deferred
+        return free_bytes, ballast_bytes, self._files.disk_bytes(self._path)
+
+    def _seen(self, spent_before: int, done: Future[tuple[int, int, int]]) -> None:
+        self._looking = False
+        self._look_at = clock.now() + LOOK_S
+        self._free_bytes, self._ballast_bytes, self.disk_bytes = done.result()
+        self._spent_bytes -= spent_before
+        self._forecast.see(self._free_bytes)
+
+    def spend(self, size: int) -> None:
+        """Count off `size` bytes that go to the write-ahead log."""
+        self._spent_bytes += COPIES * size
+
+    @property
+    def free_bytes(self) -> int | None:
+        """Free bytes at the last look, less those spent since; None before the first look."""
+        if self._free_bytes is None:
+            return None
+        return max(0, self._free_bytes - self._spent_bytes)
+
+    def _own_bytes(self) -> float:
+        """Return the free bytes with the ballast, which is part of the reserve."""
+        if self._free_bytes is None:
+            return float("inf")
+        ballast_bytes = min(self._ballast_bytes, self.reserve_bytes // RESERVE_SHARE)
+        return max(0, self._free_bytes + ballast_bytes - self._spent_bytes)
+
+    def full_in_ms(self) -> int | None:
+        """Return the ms until the disk's trend reaches the reserve; None without a trend."""
+        if self._free_bytes is None:
+            return None
+        gone_in_s = self._forecast.gone_in_s(max(0, self._free_bytes - self.reserve_bytes))
+        return None if gone_in_s is None else int(gone_in_s * 1000)
+
+    def room_bytes(self) -> float:
+        """Return the bytes that may be appended above the reserve; negative below it."""
+        return (self._own_bytes() - self.reserve_bytes) / COPIES
+
+    def is_short(self) -> bool:
+        """Return whether the reserve is touched."""
+        return self.room_bytes() < 0
+
+    def is_full(self) -> bool:
+        return self._own_bytes() < self.reserve_bytes // FULL_SHARE
+
+    def is_critical(self, size: int = 0) -> bool:
+        """Return whether writing `size` bytes would leave only the room for freeing space."""
+        is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
+        return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
+
+    def last_room_bytes(self) -> float:
+        """Return the bytes that fit above the floor, with the whole ballast; negative below it."""
+        if self._free_bytes is None:
+            return float("inf")
+        return self._free_bytes + self._ballast_bytes - self._spent_bytes - FLOOR_BYTES

@@ -1,0 +1,60 @@
+"""The forecast of when a disk is full, if it goes on filling as it did for hours.
+
+An import is no trend. A disk has one that filled in each of the last six hours, or on each of the
+last three days, and the slowest of them counts. A stream with retention stops growing once its
+oldest records are due. After a start it takes six hours until anything is said.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterable
+from itertools import pairwise
+from typing import Final, TypeAlias
+
+from ...runtime import clock
+
+HOUR_S: Final = 3600.0
+TRENDS: Final = ((1, 6), (24, 3))
+"""Spans that make a trend: the hours of one, and how many in a row."""
+_LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
+
+Bounds: TypeAlias = Callable[[], Iterable[tuple[float, float]]]
+"""Returns, for each growth that will stop, the seconds until then and its bytes a second."""
+
+
+class Forecast:
+    def __init__(self, bounds: Bounds) -> None:
+        self._bounds = bounds
+        self._free: deque[int] = deque(maxlen=_LOOKS_MAX)
+        """Free bytes, an hour apart, the newest last."""
+        self._look_at = float("-inf")
+        self._pace = 0.0
+        """Bytes a second that the disk loses; not above 0 without a trend."""
+        self._ends: list[tuple[float, float]] = []
+
+    def see(self, free_bytes: int) -> None:
+        """Note the free bytes, once an hour."""
+        if clock.now() < self._look_at:
+            return
+        self._look_at = clock.now() + HOUR_S
+        self._free.append(free_bytes)
+        self._pace = max(self._slowest(hours, times) for hours, times in TRENDS)
+        self._ends = sorted(self._bounds()) if self._pace > 0 else []
+
+    def _slowest(self, hours: int, times: int) -> float:
+        """Return the bytes a second lost in the slowest of these spans; 0 until all were seen."""
+        seen = [*self._free][::-hours][: times + 1]
+        if len(seen) <= times:
+            return 0.0
+        return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
+
+    def gone_in_s(self, left_bytes: int) -> float | None:
+        """Return the seconds until `left_bytes` are used up; None if no trend says they will be."""
+        pace, passed_s = self._pace, 0.0
+        for end_s, less in self._ends:
+            taken = pace * (end_s - passed_s)
+            if pace <= 0 or taken >= left_bytes:
+                break
+            left_bytes, passed_s, pace = left_bytes - int(taken), end_s, pace - less
+        return passed_s + left_bytes / pace if pace > 0 else None

@@ -1,0 +1,43 @@
+"""The part of each stream that a node holds already, and need not fetch with a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from cute_logger.storage.batches.batch import CHAIN_START
+from cute_logger.storage.log.log import LogState
+from cute_logger.storage.segments.names import SegmentName
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """The extent of this node's own log of a stream."""
+
+    state: LogState
+    digest: bytes
+    """Digest of the log's newest batch."""
+    links: Mapping[int, bytes] = field(default_factory=dict)
+    """Chain digest that the next batch has to carry, by the end offset of a kept segment."""
+
+    @property
+    def newest(self) -> bytes | None:
+        """The digest; None if it is unknown, because that batch is damaged."""
+        is_known = self.digest != CHAIN_START or not self.state.log_end_offset
+        return self.digest if is_known else None
+
+
+def kept_ends(wanted: LogState, held: LogState) -> list[int]:
+    """Return the offsets at which a kept segment is followed by one that has to be fetched."""
+    here, ends, is_kept = segment_sizes(held), list[int](), False
+    for name, size in segment_sizes(wanted).items():
+        is_next_kept = here.get(name) == size
+        if is_kept and not is_next_kept:
+            ends.append(name.base_offset)
+        is_kept = is_next_kept
+    return ends
+
+
+def segment_sizes(state: LogState) -> dict[SegmentName, int]:
+    sizes = (size for _, size in state.segments)
+    return dict(zip(state.names(), sizes, strict=True))

@@ -1,0 +1,219 @@
+"""The streams' logs on disk. Everything here blocks, and runs on the streams thread.
+
+`read` is the one place that resolves links: its callers get the side's batches, and never a link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.link import in_place_of, is_link, source_of
+from cute_logger.storage.errors import DamagedBatch
+from cute_logger.storage.filesystem import FileSystem
+from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.storage.log.idle_segments import IdleSegments
+from cute_logger.storage.log.log import Log, LogConfig, LogState
+from cute_logger.storage.log.verify import VerifyCursor, verify
+from cute_logger.storage.segments.names import SegmentName
+from cute_logger.storage.segments.offset_index import POSITION_MAX
+from cute_logger.storage.segments.store_pool import StorePool
+
+from ...runtime.descriptors import descriptor_shares
+from ...state.disk_backlog import Unwritten
+from .held import Held, kept_ends
+
+_CONFIG = LogConfig(segment_bytes_max=POSITION_MAX)
+"""No size limit: apply decides when a segment is sealed."""
+OPEN_SEGMENTS_MAX = 128
+"""Sealed segments kept open, of all streams, with their indexes in memory.
+
+That is enough for random reads in ten million records in segments of 16 MiB.
+"""
+
+
+@contextmanager
+def blaming_side(side_id: int) -> Iterator[None]:
+    """Have damage that the block meets repaired in the side, not in the stream that links to it."""
+    try:
+        yield
+    except DamagedBatch as damage:
+        damage.side = side_id
+        raise
+
+
+class StreamFiles:
+    def __init__(self, folder: DataFolder, files: FileSystem) -> None:
+        self._folder = folder
+        self._files = StorePool(files, descriptor_shares().stores)
+        self._logs: dict[int, Log] = {}
+        self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
+        self.found_damaged: list[tuple[int, DamagedBatch]] = []
+        """Damage met while the logs were opened, each with its stream's id."""
+
+    @property
+    def deferred_bytes(self) -> int:
+        """The room on the disk that written batches have yet to take."""
+        return self._files.deferred_room_bytes
+
+    def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
+        """Open the logs as far as the checkpoint knows them durable; a short file opens for repair.
+
+        Other folders are leftovers and go, unless `keeps_others`: a snapshot is fetched into them.
+        """
+        known = {self._folder.stream_folder(stream_id) for stream_id in logs}
+        for name in self._files.listdir(self._folder.streams_folder):
+            path = f"{self._folder.streams_folder}/{name}"
+            if path not in known and not keeps_others:
+                self._files.remove_folder(path)
+        for stream_id, state in logs.items():
+            self._open(stream_id, state)
+
+    def create(self, stream_id: int) -> None:
+        self._open(stream_id, LogState())
+
+    def _open(self, stream_id: int, state: LogState) -> None:
+        path = self._folder.stream_folder(stream_id)
+
+        def on_damage(damage: DamagedBatch) -> None:
+            self.found_damaged.append((stream_id, damage))
+
+        self._logs[stream_id] = Log.open(
+            path, _CONFIG, files=self._files, vouched=state, on_damage=on_damage, idle=self._idle
+        )
+
+    def log(self, stream_id: int) -> Log | None:
+        """Return the stream's log, if it exists."""
+        return self._logs.get(stream_id)
+
+    def write(
+        self, streams: Mapping[int, Unwritten], compacting: Collection[int] = frozenset()
+    ) -> None:
+        """Append to the streams' files, without fsync, and trim them. Streams in `compacting` keep
+        their trimmed segments: a pending compaction needs them.
+        """
+        for stream_id, unwritten in streams.items():
+            log = self._logs.get(stream_id)
+            if log is None:
+                continue
+            log.keeps_trimmed = stream_id in compacting
+            for number, batches in enumerate(unwritten.runs):
+                if number:
+                    log.roll(begins=not batches)
+                log.append(batches)
+            log.trim(unwritten.log_start_offset, keeps_newest=not unwritten.is_emptied)
+
+    def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
+        """Return whole batches from the one that holds `offset`; none if the stream is gone or ends
+        there. Raises DamagedBatch; OffsetOutOfRange, also after a trim that came in between.
+        """
+        log = self._logs.get(stream_id)
+        found = log.read(offset, bytes_max) if log is not None else []
+        if found and is_link(found[-1]):
+            return found[:-1] or self._read_linked(found[-1], offset, bytes_max)
+        return found
+
+    def _read_linked(self, link: Batch, offset: int, bytes_max: int) -> list[Batch]:
+        """Return batches of the link's side. It was written no later, and is removed no earlier."""
+        side_id, start = source_of(link)
+        with blaming_side(side_id):
+            at, end = start + offset - link.base_offset, start + link.span
+            found = self._logs[side_id].read(at, bytes_max, end=end)
+        return [in_place_of(link, batch, link.chain) for batch in found]
+
+    def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
+        """Return an offset from `start` on below which all records are older than `timestamp` (ms),
+        and its batch if a file has it. Raises DamagedBatch; OffsetOutOfRange after a trim.
+        """
+        log = self._logs.get(stream_id)
+        if log is None or start >= log.log_end_offset:
+            return start, []
+        offset = log.find_timestamp(timestamp, start)
+        return offset, self.read(stream_id, offset, 1)
+
+    # ---- damage
+
+    def holds(self, stream_id: int, offset: int) -> bool:
+        """Return whether there is a file for this offset, readable or not."""
+        log = self._logs.get(stream_id)
+        return log is not None and log.first_offset <= offset < log.log_end_offset
+
+    def copy(self, stream_id: int, offset: int, bytes_max: int, generation: int) -> bytes | None:
+        """Return verified batches from `offset` on for another node; None if they are not here, or
+        in a segment of another generation. Raises DamagedBatch.
+        """
+        if self.generation_at(stream_id, offset) != generation:
+            return None
+        batches = self._logs[stream_id].read(offset, bytes_max, below_start=True)
+        return b"".join(batch.data for batch in batches)
+
+    def check(self, stream_id: int, name: SegmentName, position: int, length: int) -> None:
+        """Check a range of a segment, unless it was trimmed or replaced. Raises DamagedBatch."""
+        if self.generation_at(stream_id, name.base_offset) == name.generation:
+            self._logs[stream_id].check(name.base_offset, position, length)
+
+    def generation_at(self, stream_id: int, offset: int) -> int | None:
+        """Return the generation of the segment that holds `offset`; None if none does."""
+        if not self.holds(stream_id, offset):
+            return None
+        return self._logs[stream_id].generation_at(offset)
+
+    def repair(self, stream_id: int, offset: int, data: bytes) -> tuple[VerifyCursor, int]:
+        """Overwrite damaged batches with a peer's copy; return where to verify on, and the bytes
+        written. Raises BadCopy, DamagedBatch.
+        """
+        log = self._logs[stream_id]
+        last, written = log.mend(offset, data)
+        return VerifyCursor(last.next_offset, None, log.chain.behind(last), log.swaps), written
+
+    def verify(
+        self, stream_id: int, at: VerifyCursor, bytes_max: int
+    ) -> tuple[VerifyCursor, int] | None:
+        """Verify the next batches; return the next cursor and the bytes checked, or None at the
+        end. Raises DamagedBatch.
+        """
+        log = self._logs.get(stream_id)
+        if log is None or at.offset >= log.log_end_offset:
+            return None
+        return verify(log, at, bytes_max)
+
+    def skip_segment(self, stream_id: int, offset: int) -> VerifyCursor:
+        """Return the cursor for verifying on after the segment that holds `offset`."""
+        if not self.holds(stream_id, offset):
+            return VerifyCursor(offset)
+        return VerifyCursor(self._logs[stream_id].segment_range(offset).stop)
+
+    def sync(self) -> dict[int, LogState]:
+        """Make everything written durable, and return how far each log reaches."""
+        return {stream_id: log.sync() for stream_id, log in self._logs.items()}
+
+    def remove(self, stream_ids: Sequence[int]) -> None:
+        """Delete dropped streams and trimmed segments, once the last `sync` is checkpointed."""
+        for stream_id in stream_ids:
+            log = self._logs.pop(stream_id, None)
+            if log is not None:
+                log.close()
+                self._files.remove_folder(self._folder.stream_folder(stream_id))
+        for log in self._logs.values():
+            log.remove_trimmed()
+
+    def held(self, wanted: Mapping[int, LogState]) -> dict[int, Held]:
+        """Sync each stream and return its extent, with the links needed to fetch `wanted`."""
+        held = {}
+        for stream_id, log in self._logs.items():
+            state = log.sync()
+            ends = kept_ends(wanted.get(stream_id, LogState()), state)
+            links = {end: link for end in ends if (link := log.chain.at_segment(end)) is not None}
+            held[stream_id] = Held(state, log.last_digest, links)
+        return held
+
+    def __enter__(self) -> StreamFiles:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        for log in self._logs.values():
+            log.close()

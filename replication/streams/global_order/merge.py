@@ -1,0 +1,218 @@
+"""The merge of streams by the places of their batches, upwards or downwards."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from heapq import heapify, heappop, heapreplace
+from typing import Final, TypeAlias
+
+import msgspec
+
+from cute_logger.common.units import KiB, MiB
+from cute_logger.storage.batches.batch import Batch
+
+from ...state.recent import from_offset
+from ...state.stream import Stream
+from .places import Spot
+
+HELD_BYTES_MAX: Final = 12 * MiB
+"""Bytes of batches that wait for their turn; beyond that they are dropped, and read again."""
+PIECE_BYTES_MAX: Final = 256 * KiB
+
+Read: TypeAlias = Callable[[Stream, int, int], Awaitable[list[Batch]]]
+"""A read of a stream's batches from an offset on, about so many bytes; one at least."""
+_Key: TypeAlias = tuple[int, int, int]
+_FIRST: Final = -(2**63)
+"""The number of a batch that is not read yet: it comes before all others of its entry."""
+
+
+class Part(msgspec.Struct, frozen=True, gc=False):
+    """The records `[start, end)` of a batch, which have one place."""
+
+    stream: Stream
+    batch: Batch
+    start: int
+    end: int
+    index: int
+    number: int
+
+
+class _Source:
+    """One stream's side of a merge."""
+
+    __slots__ = (
+        "batches",
+        "head",
+        "held_bytes",
+        "mark",
+        "offset",
+        "parts",
+        "piece_bytes",
+        "stream",
+    )
+
+    def __init__(self, stream: Stream, offset: int, piece_bytes: int) -> None:
+        self.stream = stream
+        self.offset = offset
+        """The offset up to which parts were given out, or down to which."""
+        self.mark = 0, offset
+        """The Raft index of the last part given out, and `offset` before that entry."""
+        self.piece_bytes = piece_bytes
+        self.batches: list[Batch] = []
+        self.head: Part | None = None
+        self.parts: Iterator[Part] = iter(())
+        self.held_bytes = 0
+
+
+class Merge:
+    """The parts of some streams from a place on. A stream is read only when its turn may have come.
+
+    Nothing that was applied after the merge began takes part.
+    """
+
+    def __init__(
+        self,
+        spots: Iterable[tuple[Stream, Spot]],
+        last_index: int,
+        read: Read,
+        at_hand: Mapping[int, list[Batch]],
+        *,
+        piece_bytes: int,
+        is_down: bool,
+    ) -> None:
+        """Begin at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
+
+        `at_hand` has the batches that the page before has read ahead, by stream id.
+        """
+        self.held_bytes = 0
+        """Size of the batches that wait for their turn."""
+        self.swaps = 0
+        """`Recent.swaps` from before the first read; `Order` sets it."""
+        self._read = read
+        self._sign = -1 if is_down else 1
+        self._last = self._sign * last_index
+        self._sources: list[_Source] = []
+        self._heap: list[tuple[_Key, _Source]] = []
+        for stream, spot in spots:
+            source = _Source(stream, spot.offset, piece_bytes)
+            self._sources.append(source)
+            batches = at_hand.get(stream.id)
+            if batches and batches[0].base_offset <= spot.offset < batches[-1].next_offset:
+                self._hold(source, batches)
+            if source.head is not None:
+                self._heap.append(((source.head.index, source.head.number, stream.id), source))
+            elif self._has_more(source):
+                index = -spot.index_below if is_down else spot.index_above
+                self._heap.append(((index, _FIRST, stream.id), source))
+        heapify(self._heap)
+
+    @property
+    def next_index(self) -> int | None:
+        """A Raft index before which no part comes any more; None at the end."""
+        is_over = not self._heap or self._heap[0][0][0] > self._last
+        return None if is_over else self._sign * self._heap[0][0][0]
+
+    async def take(self) -> Part | None:
+        """Return the next part, None at the end. Raises what `read` raises."""
+        heap = self._heap
+        while heap and heap[0][0][0] <= self._last:
+            source = heap[0][1]
+            part = source.head
+            if part is None:
+                await self._fill(source)
+            else:
+                if part.index != source.mark[0]:
+                    source.mark = part.index, source.offset
+                source.offset = part.end if self._sign > 0 else part.start
+                source.head = next(source.parts, None)
+            self._reorder(source)
+            if part is not None:
+                return part
+        return None
+
+    def spots(self, index: int) -> dict[int, Spot]:
+        """Return by stream id the spots behind entry `index`, downwards those in front of it.
+
+        All its parts were taken, and of later entries parts of one at most.
+        """
+        sign, found = self._sign, {}
+        coming = {source.stream.id: sign * key[0] for key, source in self._heap}
+        for source in self._sources:
+            offset, ahead = source.offset, coming.get(source.stream.id, index + sign)
+            if source.mark[0] and sign * source.mark[0] > sign * index:
+                ahead, offset = source.mark
+            spot = Spot(offset, index, ahead) if sign > 0 else Spot(offset, ahead, index)
+            found[source.stream.id] = spot
+        return found
+
+    def at_hand(self) -> dict[int, list[Batch]]:
+        """Return the batches that are read and not used up, by stream id."""
+        return {each.stream.id: each.batches for each in self._sources if each.batches}
+
+    def _has_more(self, source: _Source) -> bool:
+        if self._sign > 0:
+            return source.offset < source.stream.next_offset
+        return source.offset > source.stream.log_start_offset
+
+    def _reorder(self, source: _Source) -> None:
+        """Move the heap's first source to where its next part belongs."""
+        heap, head, sign = self._heap, source.head, self._sign
+        if head is None:
+            self._release(source)
+            if not self._has_more(source):
+                heappop(heap)
+            return
+        key, reached = (sign * head.index, sign * head.number, sign * head.stream.id), heap[0][0]
+        if key[:2] < reached[:2]:
+            # Offsets that compaction has emptied since the spot was found. They go with the record
+            # above them now, which a merge downwards has passed: give them out at once.
+            index, number, _ = key = reached
+            source.head = msgspec.structs.replace(head, index=sign * index, number=sign * number)
+        heapreplace(heap, (key, source))
+        if self.held_bytes > HELD_BYTES_MAX and heap[0][1] is not source:
+            self._release(source)
+
+    def _release(self, source: _Source) -> None:
+        self.held_bytes -= source.held_bytes
+        source.batches, source.head, source.parts, source.held_bytes = [], None, iter(()), 0
+
+    async def _fill(self, source: _Source) -> None:
+        read = self._read if self._sign > 0 else self._read_below
+        self._hold(source, await read(source.stream, source.offset, source.piece_bytes))
+        source.piece_bytes = min(2 * source.piece_bytes, PIECE_BYTES_MAX)
+
+    def _hold(self, source: _Source, batches: list[Batch]) -> None:
+        stream, offset = source.stream, source.offset
+        if self._sign > 0:
+            source.parts = _parts_up(stream, from_offset(batches, offset), offset)
+        else:
+            source.parts = _parts_down(stream, batches, offset, stream.log_start_offset)
+        source.batches, source.head = batches, next(source.parts, None)
+        source.held_bytes = sum([batch.size for batch in batches])
+        self.held_bytes += source.held_bytes
+
+    async def _read_below(self, stream: Stream, end: int, size: int) -> list[Batch]:
+        """Return about `size` bytes of batches that reach up to offset `end`."""
+        offsets = stream.next_offset - stream.log_start_offset
+        count = size * offsets // max(1, stream.size_bytes)
+        while True:
+            start = min(max(end - count, stream.log_start_offset), end - 1)
+            batches = await self._read(stream, start, 2 * size)
+            if batches[-1].next_offset >= end:
+                return [batch for batch in batches if batch.base_offset < end]
+            count = min(count // 2, end - batches[-1].next_offset)
+
+
+def _parts_up(stream: Stream, batches: Iterable[Batch], start: int) -> Iterator[Part]:
+    for batch in batches:
+        for end, index, number in batch.places():
+            if end > start:
+                yield Part(stream, batch, start, end, index, number)
+                start = end
+
+
+def _parts_down(stream: Stream, batches: list[Batch], end: int, lowest: int) -> Iterator[Part]:
+    for batch in reversed(batches):
+        for part in reversed([*_parts_up(stream, [batch], max(batch.base_offset, lowest))]):
+            if part.start < end:
+                yield part if part.end <= end else msgspec.structs.replace(part, end=end)

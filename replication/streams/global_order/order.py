@@ -1,0 +1,319 @@
+"""One node's view of the one order: which streams a pattern means, merges of them, and gaps."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, Literal, NamedTuple, Protocol, TypeVar
+
+from cute_logger.common.units import KiB, MiB
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
+
+from ... import levels
+from ...errors import NotReady, OffsetTrimmed
+from ...model.patterns import Patterns
+from ...state.global_order.removals import Removal
+from ...state.machine import StateMachine
+from ...state.stream import Stream, identity_of
+from ..disk.stream_files import StreamFiles
+from .merge import HELD_BYTES_MAX, PIECE_BYTES_MAX, Merge
+from .places import Bracket, Place, Spot, bracket_of, closed
+
+T = TypeVar("T")
+K = TypeVar("K")
+
+REMEMBERED: Final = 64
+"""Places whose spots a node remembers, and patterns whose streams."""
+_AHEAD_PAGES: Final = 5
+"""Pages that a reader who goes on reads ahead: each read of a file costs a change of threads."""
+_AHEAD_BYTES_MAX: Final = 24 * MiB
+"""Bytes read ahead that wait for the next pages of all readers together."""
+_SEEKS_AT_A_TIME: Final = 100
+"""Streams searched in one job, during which the worker thread writes nothing."""
+
+
+class Reader(Protocol):
+    """The reads of single streams; `api/batch_reads.py` implements them."""
+
+    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]: ...
+
+    async def run(self, job: Callable[[], T]) -> T: ...
+
+    async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T: ...
+
+
+class Overtaken(Exception):
+    """A trim or a deletion removed what a read was about to take. It has to begin again."""
+
+
+class LogGap(NamedTuple):
+    """Records that were removed before the reader came to them."""
+
+    stream: str | None
+    """Name of their stream; None if `why` is `forgotten`."""
+    id: str | None
+    through: int
+    """Raft index of the newest of them."""
+    at: int
+    """Raft index of the entry that removed them."""
+    why: Literal["trim", "deleted", "forgotten"]
+
+
+class _Ahead(NamedTuple):
+    """The batches that a page has read and not used up."""
+
+    batches: dict[int, list[Batch]]
+    size_bytes: int
+    swaps: int
+    """`Recent.swaps` before they were read: what compaction removed since must not be served."""
+
+
+class Order:
+    def __init__(self, reader: Reader) -> None:
+        self._reader = reader
+        self._machine: StateMachine
+        self._files: StreamFiles
+        self._spots: OrderedDict[Place, dict[int, Spot]] = OrderedDict()
+        """The places at which pages have ended, with their spots by stream id."""
+        self._ahead: OrderedDict[Place, _Ahead] = OrderedDict()
+        self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
+        """The streams of each pattern, and the `index_changes` at which that was so."""
+        self._trimmed: dict[int, tuple[int, int]] = {}
+        """A log start offset and the Raft index of the record below it, by stream id."""
+        self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
+        """The readers that wait for records, by their patterns."""
+
+    def attach(self, machine: StateMachine, files: StreamFiles) -> None:
+        """Read from this state and its files from now on."""
+        self._machine, self._files = machine, files
+        self._chosen.clear()
+        self._ahead.clear()
+        self._wake(lambda _: True)
+
+    @property
+    def applied_index(self) -> int:
+        return self._machine.applied_index
+
+    def streams(self, patterns: Patterns) -> list[Stream]:
+        """Return the streams that match. Raises NotReady below feature level 6."""
+        machine = self._machine
+        check_order_level(machine)
+        changes, found = self._chosen.get(patterns.text, (None, []))
+        if changes != machine.index_changes:
+            found = [each for name, each in machine.streams.items() if patterns.match(name)]
+        _remember(self._chosen, patterns.text, (machine.index_changes, found))
+        return found
+
+    def last_index(self, patterns: Patterns) -> int:
+        """Return a Raft index behind which no matching stream has a record."""
+        return max([each.segments.last_index for each in self.streams(patterns)], default=0)
+
+    # ---- records
+
+    async def merge(
+        self,
+        streams: Sequence[Stream],
+        place: Place,
+        last_index: int,
+        *,
+        bytes_max: int,
+        is_down: bool = False,
+    ) -> Merge:
+        """Return the merge of `streams` from `place` to entry `last_index`, which is applied.
+
+        About `bytes_max` will be taken of it. This and the merge raise Overtaken, Unreadable.
+        """
+        known = self._spots.get(place, {})
+        wanted = streams if is_down else self._with_records_from(streams, place.entry)
+        spots = [(each, known[each.id]) for each in wanted if each.id in known]
+        spots += await self._seek([each for each in wanted if each.id not in known], place)
+        for at, (stream, spot) in enumerate(spots):
+            self._check_there(stream)
+            if spot.offset < stream.log_start_offset:
+                spots[at] = stream, spot._replace(offset=stream.log_start_offset)
+        count = max(1, len(spots))
+        size = bytes_max // count + KiB
+        if known:
+            size = max(size, min(_AHEAD_PAGES * size, HELD_BYTES_MAX // count, PIECE_BYTES_MAX))
+        swaps = self._machine.recent.swaps
+        ahead = None if is_down else self._ahead.pop(place, None)
+        at_hand = ahead.batches if ahead is not None and ahead.swaps == swaps else {}
+        merge = Merge(spots, last_index, self._read, at_hand, piece_bytes=size, is_down=is_down)
+        merge.swaps = swaps
+        return merge
+
+    def remember(self, merge: Merge, index: int, *, is_down: bool = False) -> None:
+        """Note that a page of `merge` has ended with entry `index`: the next one need not seek."""
+        place = Place(index if is_down else index + 1)
+        _remember(self._spots, place, merge.spots(index))
+        if merge.held_bytes and not is_down:
+            _remember(self._ahead, place, _Ahead(merge.at_hand(), merge.held_bytes, merge.swaps))
+            while sum([each.size_bytes for each in self._ahead.values()]) > _AHEAD_BYTES_MAX:
+                self._ahead.popitem(last=False)
+
+    @staticmethod
+    def _with_records_from(streams: Sequence[Stream], index: int) -> list[Stream]:
+        return [each for each in streams if each.segments.last_index >= index]
+
+    async def _seek(self, streams: Sequence[Stream], place: Place) -> list[tuple[Stream, Spot]]:
+        machine = self._machine
+        brackets = {
+            each: bracket_of(each, place, machine.recent.of(each.id), machine.applied_index)
+            for each in streams
+        }
+        opened = [(each, at) for each, at in brackets.items() if at.low < at.high]
+        for first in range(0, len(opened), _SEEKS_AT_A_TIME):
+            some = opened[first : first + _SEEKS_AT_A_TIME]
+            found = await self._reader.run(partial(self._closed_all, some, place))
+            for (stream, bracket), done in zip(some, found, strict=True):
+                job = partial(self._closed, stream, bracket, place)
+                brackets[stream] = done or await self._repairing(stream, bracket.low, job)
+        return [(stream, bracket.spot) for stream, bracket in brackets.items()]
+
+    def _closed_all(self, some: list[tuple[Stream, Bracket]], place: Place) -> list[Bracket | None]:
+        """Search the files, on their thread; None for a stream that has to be tried by itself."""
+        found: list[Bracket | None] = []
+        for stream, bracket in some:
+            try:
+                found.append(self._closed(stream, bracket, place))
+            except (DamagedBatch, OffsetOutOfRange, Overtaken):
+                found.append(None)
+        return found
+
+    def _closed(self, stream: Stream, bracket: Bracket, place: Place) -> Bracket:
+        return closed(bracket, stream.id, place, partial(self._stored, stream.id))
+
+    def _stored(self, stream_id: int, offset: int) -> Batch:
+        """Return the batch at `offset`, trimmed or not, while a file has it; on their thread."""
+        log = self._files.log(stream_id)
+        found = log.read(offset, 1, below_start=True) if log is not None else None
+        if not found:
+            raise Overtaken
+        return found[0]
+
+    async def _repairing(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
+        try:
+            return await self._reader.from_files(stream, offset, job)
+        except (OffsetTrimmed, OffsetOutOfRange):
+            raise Overtaken from None
+
+    async def _read(self, stream: Stream, offset: int, size: int) -> list[Batch]:
+        self._check_there(stream)
+        if offset < stream.log_start_offset:
+            raise Overtaken
+        try:
+            batches = await self._reader.batches(stream, offset, size)
+        except (OffsetTrimmed, OffsetOutOfRange):
+            raise Overtaken from None
+        if not batches:
+            raise Overtaken
+        return batches
+
+    def _check_there(self, stream: Stream) -> None:
+        if self._machine.streams.get(stream.name) is not stream:
+            raise Overtaken
+
+    # ---- gaps
+
+    async def gaps(self, patterns: Patterns, after: int, until: int) -> list[LogGap]:
+        """Return the removals from the matching streams that reach into the entries
+        `(after, until]`.
+
+        Raises Overtaken, Unreadable.
+        """
+        machine = self._machine
+        removals = machine.removals
+        found = [
+            self._gap(each)
+            for each in removals.deletions_after(after)
+            if each.since <= until and patterns.match(each.name)
+        ]
+        if (old := removals.forgotten) is not None and old.through > after:
+            found.append(LogGap(None, None, old.through, old.at, "forgotten"))
+        trims = [
+            (stream, trim, stream.log_start_offset)
+            for stream in (self.streams(patterns) if removals.trims else ())
+            if (trim := removals.trims.get(stream.id)) is not None
+            if trim.through > after and trim.since <= until
+        ]
+        for stream, trim, start in trims:
+            through = await self._trimmed_through(stream, trim, start)
+            if through > after:
+                found.append(self._gap(trim)._replace(through=through))
+        return sorted(found, key=lambda gap: gap.through)
+
+    def _gap(self, removal: Removal) -> LogGap:
+        why: Literal["trim", "deleted"] = "deleted" if removal.at == removal.deleted_at else "trim"
+        identity = identity_of(self._machine.cluster_id, removal.stream_id)
+        return LogGap(removal.name, identity, removal.through, removal.at, why)
+
+    async def _trimmed_through(self, stream: Stream, trim: Removal, start: int) -> int:
+        """Return the Raft index of the record below `start`. Apply knows only its segment's."""
+        row = stream.segments.row_at(start - 1)
+        if row is None or row.end_offset == start:
+            return trim.through
+        known = self._trimmed.get(stream.id)
+        if known is None or known[0] != start:
+            newest = self._machine.recent.newest(stream.id, start - 1, 1)
+            job = partial(self._stored, stream.id, start - 1)
+            batch = newest[0] if newest else await self._repairing(stream, start - 1, job)
+            known = start, next(index for end, index, _ in batch.places() if end >= start)
+            if len(self._trimmed) > 2 * len(self._machine.removals.trims):
+                self._trimmed.clear()  # most are of deleted streams
+            self._trimmed[stream.id] = known
+        return known[1]
+
+    # ---- waiting
+
+    async def wait(self, patterns: Patterns, after: int, timeout_s: float) -> None:
+        """Wait `timeout_s` at most until a matching stream has had records behind entry `after`."""
+        removals = self._machine.removals
+        if self.last_index(patterns) > after:
+            return
+        streams = self.streams(patterns)
+        trims = [removals.trims[each.id] for each in streams if each.id in removals.trims]
+        gone = *trims, *removals.deletions_after(after)
+        if any(each.through > after and patterns.match(each.name) for each in gone):
+            return
+        waiter = asyncio.get_running_loop().create_future()
+        waiters = self.waiters.setdefault(patterns, {})
+        waiters[waiter] = None
+        try:
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(timeout_s):
+                    await waiter
+        finally:
+            del waiters[waiter]
+            if not waiters:
+                del self.waiters[patterns]
+
+    def applied(self) -> None:
+        """Wake the readers of the streams that the entries just applied have changed."""
+        if changed := self._machine.changed:
+            self._wake(lambda patterns: any(map(patterns.match, changed)))
+
+    def _wake(self, is_due: Callable[[Patterns], bool]) -> None:
+        for patterns, waiters in self.waiters.items():
+            if is_due(patterns):
+                for waiter in waiters:
+                    if not waiter.done():
+                        waiter.set_result(None)
+
+
+def check_order_level(machine: StateMachine) -> None:
+    """Raise NotReady until all members know the one order (feature level 6)."""
+    if machine.feature_level < levels.GLOBAL_ORDER:
+        raise NotReady(
+            "a member of the cluster runs an older build, which does not keep the one order"
+        )
+
+
+def _remember(table: OrderedDict[K, T], key: K, value: T) -> None:
+    table[key] = value
+    table.move_to_end(key)
+    if len(table) > REMEMBERED:
+        table.popitem(last=False)

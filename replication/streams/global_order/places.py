@@ -1,0 +1,115 @@
+"""Places in the one order, and the offsets that they stand for in a stream."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from cute_logger.storage.batches.batch import Batch
+
+from ...state.stream import Stream
+
+
+class Place(NamedTuple):
+    """A point between two records of the one order: in front of the record that has these numbers.
+
+    Batches from below feature level 6 all have the number 0, and so go by their streams' ids.
+    """
+
+    entry: int
+    """Raft index of the entry."""
+    number: int = 0
+    """Number of the batch within its entry."""
+    stream_id: int = 0
+    offset: int = 0
+
+
+class Spot(NamedTuple):
+    """A place as one stream sees it."""
+
+    offset: int
+    """The stream's records below this offset lie in front of the place, the others behind it."""
+    index_below: int
+    """No record below `offset` has a larger Raft index."""
+    index_above: int
+    """No other record has a smaller one."""
+
+
+class Bracket(NamedTuple):
+    """The offsets `[low, high]` among which a spot lies, with Raft indexes as in `Spot`."""
+
+    low: int
+    high: int
+    index_below: int
+    index_above: int
+    """Valid for the records from `high` on."""
+
+    @property
+    def spot(self) -> Spot:
+        assert self.low >= self.high
+        return Spot(self.low, self.index_below, self.index_above)
+
+
+def bracket_of(stream: Stream, place: Place, newest: Sequence[Batch], applied: int) -> Bracket:
+    """Return what memory tells of the place: the table of segments, and the `newest` batches.
+
+    `applied` is the Raft index that the stream's state is of.
+    """
+    start, end, last = stream.log_start_offset, stream.next_offset, stream.segments.last_index
+    if last < place.entry:
+        return Bracket(end, end, last, applied + 1)
+    if place <= Place(stream.first_index):
+        return Bracket(start, start, 0, stream.first_index)
+    bracket = Bracket(start, end, 0, last)
+    at = bisect_left(newest, place[:3], key=lambda batch: (batch.index, batch.number, stream.id))
+    for batch in newest[at - 1] if at else None, newest[at] if at < len(newest) else None:
+        if batch is not None:
+            bracket = _narrowed(bracket, batch, stream.id, place)
+    if bracket.low < bracket.high:
+        for row in stream.segments:
+            if row.last_index >= place.entry:
+                break
+            if row.end_offset > bracket.low:
+                bracket = bracket._replace(low=row.end_offset, index_below=row.last_index)
+    return bracket
+
+
+def closed(
+    bracket: Bracket, stream_id: int, place: Place, batch_at: Callable[[int], Batch]
+) -> Bracket:
+    """Narrow the bracket down to one offset. Raises what `batch_at` raises.
+
+    Guesses assume that the stream grew evenly, which takes three or four reads if it did. One that
+    has not halved the bracket twice in a row is followed by a bisection.
+    """
+    misses = 0
+    while (width := bracket.high - bracket.low) > 0:
+        low, _, below, above = bracket
+        if not below:
+            guess = 0  # the first batch tells when the stream began
+        elif misses >= 2:
+            guess = width // 2
+        else:
+            guess = width * (place.entry - below) // max(1, above - below + 1)
+        batch = batch_at(low + max(0, min(guess, width - 1)))
+        bracket = _narrowed(bracket, batch, stream_id, place)
+        misses = misses + 1 if 2 * (bracket.high - bracket.low) > width else 0
+    return bracket
+
+
+def _narrowed(bracket: Bracket, batch: Batch, stream_id: int, place: Place) -> Bracket:
+    low, high, below, above = bracket
+    start = batch.base_offset
+    for end, index, number in batch.places():
+        own = index, number, stream_id
+        if own < place[:3]:
+            split = end
+        else:
+            split = max(start, min(place.offset, end)) if own == place[:3] else start
+        if split > max(start, low):
+            low, below = split, index
+        if split < min(end, high):
+            high, above = split, index
+        start = end
+    return Bracket(low, high, below, above)

@@ -1,0 +1,175 @@
+"""The files of a node's secondary indexes and filters. All are derived, and may be deleted.
+
+    indexes/0000000042/0000000007/               a folder per index: stream id, index id
+                                  data.mdb …     a btree index, see storage/indexes/value_tree.py
+                                  <segment>.bloom   a bloom index: a filter per sealed segment
+    indexes/0000000042/0000000007.new/           the tree that will replace it, see rebuild.py
+    indexes/0000000042/key/<segment>.bloom       the filters that reads with `key=` use
+
+`<segment>` is its base offset, end offset and generation.
+
+On a real disk, also in a simulation: LMDB maps its file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple, TypeAlias
+
+from cute_logger.storage.filesystem import make_folders
+from cute_logger.storage.indexes.open_trees import OpenTrees
+from cute_logger.storage.indexes.segment_filter import SegmentFilter, load_filter
+from cute_logger.storage.indexes.value_tree import Origin, ValueIndex
+
+from ...runtime.descriptors import descriptor_shares
+
+FILTERS_BYTES_MAX: Final = 64 << 20
+"""Size of the filters kept loaded; the least recently used go first."""
+KEY: Final = "key"
+"""Folder name of a stream's key filters, which belong to no defined index."""
+_STREAM_NAME: Final = re.compile(r"[0-9]{10}", re.ASCII)
+_FILTER_NAME: Final = re.compile(r"([0-9]{20})-([0-9]{20})-(0|[1-9][0-9]*)\.bloom", re.ASCII)
+_REPLACEMENT: Final = ".new"
+
+IndexRef: TypeAlias = tuple[int, int | str]
+"""A stream's id, and a secondary index's id or a folder's name: KEY, or see `replacement_of`."""
+
+
+class FilterName(NamedTuple):
+    """The segment that a filter belongs to."""
+
+    base_offset: int
+    end_offset: int
+    generation: int
+
+
+def replacement_of(ref: IndexRef) -> IndexRef:
+    """Return the place of the tree that is built to replace a btree index."""
+    return ref[0], f"{ref[1]:010}{_REPLACEMENT}"
+
+
+class IndexFiles:
+    def __init__(self, root: str, disk_id: str, *, durable: bool = True) -> None:
+        """Open the folder `root`; files built under another `disk_id` are not used."""
+        self._root = root
+        self._disk_id = disk_id
+        self._durable = durable
+        self._open_trees = OpenTrees(descriptor_shares().trees)
+        self._trees: dict[IndexRef, ValueIndex] = {}
+        self._loaded: OrderedDict[tuple[IndexRef, FilterName], SegmentFilter] = OrderedDict()
+        self._loaded_bytes = 0
+
+    def _folder(self, ref: IndexRef) -> str:
+        stream_id, what = ref
+        name = f"{what:010d}" if isinstance(what, int) else what
+        return f"{self._root}/{stream_id:010d}/{name}"
+
+    def _identity(self, ref: IndexRef) -> bytes:
+        name = os.path.basename(self._folder(ref)).removesuffix(_REPLACEMENT)
+        return f"{self._disk_id} {ref[0]} {name}".encode()
+
+    # ---- on the index thread
+
+    def clean(self, kept: Iterable[IndexRef]) -> list[int]:
+        """Remove all folders but those of `kept`; return the ids of streams with key filters."""
+        paths = {self._folder(ref) for ref in kept}
+        streams = {os.path.dirname(path) for path in paths}
+        keyed = []
+        for name in _listed(self._root):
+            stream = f"{self._root}/{name}"
+            for inner in _listed(stream):
+                path = f"{stream}/{inner}"
+                if inner == KEY and stream in streams and _STREAM_NAME.fullmatch(name):
+                    keyed.append(int(name))
+                elif path not in paths:
+                    shutil.rmtree(path, ignore_errors=True)
+            if stream not in streams:
+                shutil.rmtree(stream, ignore_errors=True)
+        return keyed
+
+    def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
+        """Open a tree, unsynced if `is_far` says its offset lags much. Raises NoRoom, OSError."""
+        folder, identity = self._folder(ref), self._identity(ref)
+        open_it = partial(
+            ValueIndex.open,
+            folder,
+            identity,
+            durable=self._durable,
+            origin=origin,
+            trees=self._open_trees,
+        )
+        tree = open_it(backfill=False)
+        if is_far(tree.through) and not tree.is_backfilling:
+            tree.close()
+            tree = open_it(backfill=True)
+        self._trees[ref] = tree
+        return tree
+
+    def remove(self, ref: IndexRef) -> None:
+        tree = self._trees.pop(ref, None)
+        if tree is not None:
+            tree.close()
+        folder = self._folder(ref)
+        shutil.rmtree(folder, ignore_errors=True)
+        with contextlib.suppress(OSError):  # the stream has other indexes
+            os.rmdir(os.path.dirname(folder))
+
+    def kept_filters(self, ref: IndexRef) -> set[FilterName]:
+        """Return the filters that have a file, and remove other files: those of older builds."""
+        folder, kept = self._folder(ref), set()
+        make_folders(folder)
+        for name in _listed(folder):
+            if match := _FILTER_NAME.fullmatch(name):
+                kept.add(FilterName(*map(int, match.groups())))
+            else:
+                with contextlib.suppress(IsADirectoryError):
+                    os.unlink(f"{folder}/{name}")
+        return kept
+
+    def keep_filter(self, ref: IndexRef, name: FilterName, built: SegmentFilter) -> None:
+        built.save(self._filter_path(ref, name), self._identity(ref))
+
+    def remove_filters(self, ref: IndexRef, names: Iterable[FilterName]) -> None:
+        for name in names:
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(self._filter_path(ref, name))
+
+    def _filter_path(self, ref: IndexRef, name: FilterName) -> str:
+        base_offset, end_offset, generation = name
+        return f"{self._folder(ref)}/{base_offset:020d}-{end_offset:020d}-{generation}.bloom"
+
+    # ---- on the streams thread
+
+    def filter_of(self, ref: IndexRef, name: FilterName) -> SegmentFilter | None:
+        """Return a segment's filter; None if its file is missing or damaged."""
+        found = self._loaded.get((ref, name))
+        if found is not None:
+            self._loaded.move_to_end((ref, name))
+            return found
+        found = load_filter(self._filter_path(ref, name), self._identity(ref))
+        if found is None or (found.base_offset, found.end_offset) != name[:2]:
+            return None
+        self._loaded[ref, name] = found
+        self._loaded_bytes += found.size_bytes
+        while self._loaded_bytes > FILTERS_BYTES_MAX and len(self._loaded) > 1:
+            self._loaded_bytes -= self._loaded.popitem(last=False)[1].size_bytes
+        return found
+
+    def close(self) -> None:
+        """Close all trees, once no worker thread runs any more."""
+        for tree in self._trees.values():
+            tree.close()
+        self._trees.clear()
+
+
+def _listed(folder: str) -> list[str]:
+    try:
+        return sorted(os.listdir(folder))
+    except (FileNotFoundError, NotADirectoryError):
+        return []

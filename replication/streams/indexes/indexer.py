@@ -1,0 +1,400 @@
+"""The indexer: builds this node's secondary indexes a step at a time, on a thread of its own.
+
+    loop    plan ──> Recent, or a job on the streams thread: a piece of the log
+    index   digest: decode, take values        … or a transaction of what was taken, or a filter
+    loop    digested, and the next plan
+
+No append waits for it. A step is a few milliseconds, and lets go of Python's lock about every one;
+while the node writes, it rests after each. A full disk stops it until there is room; appends go on.
+
+Any other error pauses the one secondary index, which then covers fewer records. It never skips a
+record: searches scan what it lacks, so they are right or fail with the same error.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from typing import Final, NamedTuple
+
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.errors import DamagedBatch, OffsetOutOfRange
+from cute_logger.storage.indexes.value_tree import BadIndex, NoRoom
+
+from ...model.derived_work import UNDECODABLE
+from ...model.measures import Measures
+from ...runtime import clock
+from ...runtime.runtime import Jobs, WorkerThread
+from ...state.index_definitions import BLOOM, IndexDefinition, IndexInfo
+from ...state.machine import StateMachine
+from ...state.stream import Stream
+from ..disk.stream_files import StreamFiles
+from ..repair.scrub import Damages
+from .files import KEY, IndexFiles, IndexRef, replacement_of
+from .filter_content import FilterContent
+from .rebuild import Rebuild, is_rebuild_due
+from .steps import Content, Read
+from .tree_content import TreeContent, find_source
+
+logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the released name
+
+PIECE_BYTES: Final = 256 << 10
+LOOK_S: Final = 0.01
+"""Time between two looks for work, after one that found none."""
+LOOKS_MAX: Final = 64
+"""Secondary indexes asked for work in one poll, at most."""
+AGAIN_S: Final = 5.0
+"""Pause after a full disk, or after damage in the log."""
+REST_BUILDING: Final = 3.0
+"""Rest after a step while the node writes, as a multiple of the step's time, until caught up."""
+REST_LIVE: Final = 1.0
+"""Rest after a step once caught up: shorter, so that the secondary index does not fall behind."""
+PENDING_BYTES_MAX: Final = 64 << 20
+"""Memory of all trees' uncommitted entries, beyond which the largest share is committed."""
+RETRY_S: Final = 1.0
+"""Pause of a secondary index after its first error."""
+RETRY_S_MAX: Final = 600.0
+REBUILD_LOOK_S: Final = 1.0
+"""Time between two checks of whether a tree is due for a rebuild."""
+
+
+class _Failure(NamedTuple):
+    pause_s: float
+    retry_at: float
+
+
+class Indexer:
+    def __init__(
+        self,
+        *,
+        jobs: Jobs,
+        machine: StateMachine,
+        stream_files: StreamFiles,
+        files: IndexFiles,
+        measures: Measures,
+        damages: Damages,
+        is_short: Callable[[], bool],
+    ) -> None:
+        self.files = files
+        self._jobs = jobs
+        self._machine = machine
+        self._stream_files = stream_files
+        self._measures = measures
+        self._damages = damages
+        self._is_short = is_short
+        self._contents: dict[IndexRef, Content] = {}
+        self._order: deque[Content] = deque()
+        self._seen = -1
+        self._is_busy = False
+        self._look_at = 0.0
+        self._flushed_bytes = 0
+        self._complained: set[IndexRef] = set()
+        self._now = 0.0
+        self._failures: dict[IndexRef, _Failure] = {}
+        """The last error of each content that has not caught up since."""
+        self._pending_bytes: dict[IndexRef, int] = {}
+        self._rebuild_look_at: dict[IndexRef, float] = {}
+
+    # ---- queries, on the loop
+
+    def tree(self, stream: Stream, index_id: int) -> TreeContent | None:
+        found = self._contents.get((stream.id, index_id))
+        return found if isinstance(found, TreeContent) else None
+
+    def filters(self, stream: Stream, what: int | str) -> FilterContent | None:
+        found = self._contents.get((stream.id, what))
+        return found if isinstance(found, FilterContent) else None
+
+    def key_filters(self, stream: Stream) -> FilterContent:
+        """Return a stream's key filters; the first call has them built from then on."""
+        ref: IndexRef = (stream.id, KEY)
+        found = self.filters(stream, KEY)
+        if found is None:
+            found = FilterContent(self.files, self._machine, stream, "(key filters)", ref, "key")
+            if self._machine.streams.get(stream.name) is stream:  # else it was deleted meanwhile
+                self._add(found)
+        return found
+
+    def hurry(self) -> None:
+        """Look for work at once: a search waits."""
+        self._look_at = 0.0
+
+    def describe(self, stream_name: str, name: str, definition: IndexDefinition) -> IndexInfo:
+        """Describe a secondary index as this node has it; one that is gone, by its definition."""
+        stream = self._machine.streams.get(stream_name)
+        if stream is None or stream.indexes.get(name) != definition:
+            return IndexInfo(name, definition.kind, definition.on, "building", 0.0, 0, 0)
+        start, end = stream.log_start_offset, stream.next_offset
+        content = self._contents.get((stream.id, definition.id))
+        is_ready, records, lag = False, 0, end - start
+        if isinstance(content, TreeContent):
+            through = content.through if content.tree is not None else start
+            is_ready, records, lag = content.is_ready, content.records, end - max(start, through)
+        elif isinstance(content, FilterContent):
+            is_ready, records, lag = content.is_ready, content.records, content.missing_records()
+        coverage = 1.0 if end == start else max(0.0, 1 - lag / (end - start))
+        state = (
+            "ready" if is_ready and (stream.id, definition.id) not in self._failures else "building"
+        )
+        return IndexInfo(
+            name, definition.kind, definition.on, state, coverage, records, max(0, lag)
+        )
+
+    # ---- the work
+
+    def poll(self, now: float, *, is_synced: bool) -> None:
+        """Begin the next step, once `is_synced`: before, an unknown index may yet be applied."""
+        if self._is_busy or now < self._look_at or not is_synced:
+            return
+        self._now = now
+        if self._seen != self._machine.index_changes:
+            self._reconcile()
+            if self._is_busy:
+                return
+        if not self._order:
+            return
+        if self._is_short():
+            self._postpone_rebuilds()
+        else:
+            for _ in range(min(len(self._order), LOOKS_MAX)):
+                if self._begin(self._next(), now):
+                    return
+        self._look_at = now + LOOK_S
+
+    def _reconcile(self) -> None:
+        """Begin the secondary indexes that are new, and remove those that are gone."""
+        is_first, self._seen = self._seen < 0, self._machine.index_changes
+        wanted: dict[IndexRef, tuple[Stream, str]] = {
+            (stream.id, index.id): (stream, name)
+            for stream in self._machine.streams.values()
+            for name, index in stream.indexes.items()
+        }
+        kept = {*wanted, *((stream.id, KEY) for stream in self._machine.streams.values())}
+        allowed = kept.union(map(replacement_of, wanted))
+        self._remove(*(each for ref, each in self._contents.items() if ref not in allowed))
+        files, machine = self.files, self._machine
+        for ref, (stream, name) in wanted.items():
+            if ref not in self._contents:
+                on = stream.indexes[name].on
+                if stream.indexes[name].kind == BLOOM:
+                    self._add(FilterContent(files, machine, stream, name, ref, on))
+                else:
+                    self._add(TreeContent(files, machine, stream, name, ref, find_source(on)))
+        if is_first:
+            self._is_busy = True
+            self._jobs.run(WorkerThread.INDEX, partial(files.clean, kept), self._cleaned)
+
+    def _cleaned(self, done: Future[list[int]]) -> None:
+        self._is_busy = False
+        if (error := done.exception()) is not None:
+            logger.warning(
+                "the indexes cannot be looked at",
+                extra={"reason": str(error), "again_in_s": AGAIN_S},
+            )
+            self._seen = -1
+            self._rest(AGAIN_S)
+            return
+        keyed = set(done.result())
+        for stream in self._machine.streams.values():
+            if stream.id in keyed:
+                self.key_filters(stream)
+
+    def _add(self, content: Content) -> None:
+        self._contents[content.ref] = content
+        self._order.append(content)
+        self._look_at = 0.0
+
+    def _remove(self, *contents: Content) -> None:
+        for content in contents:
+            del self._contents[content.ref]
+            self._failures.pop(content.ref, None)
+            self._rebuild_look_at.pop(content.ref, None)
+            self._discard(content)
+        self._order = deque(each for each in self._order if each.ref in self._contents)
+
+    def _discard(self, content: Content) -> None:
+        """Delete the content's files; if it stays, it is built again."""
+
+        def removed(done: Future[None]) -> None:
+            if isinstance(error := done.exception(), Exception):
+                self._report(content, error)
+
+        content.forget()
+        self._pending_bytes.pop(content.ref, None)
+        self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
+
+    def _next(self) -> Content:
+        """Return the content whose turn it is; with too much in memory, one that has to write."""
+        pending = self._pending_bytes
+        if sum(pending.values()) > PENDING_BYTES_MAX:
+            able = [ref for ref in pending if not self._is_paused(ref)]
+            if able:
+                content = self._contents[max(able, key=pending.__getitem__)]
+                content.flush()
+                return content
+        self._order.rotate(-1)
+        return self._order[-1]
+
+    def _begin(self, content: Content, now: float) -> bool:
+        try:
+            self._rebuild_if_due(content, now)
+            if self._is_paused(content.ref):
+                return False
+            plan = content.plan(now)
+        except Exception as error:
+            self._fail(content, error, is_usable=False)
+            return False
+        if plan is None:
+            self._failures.pop(content.ref, None)
+            self._pending_bytes.pop(content.ref, None)
+            return False
+        self._is_busy = True
+        if isinstance(plan, Read):
+            self._read(content, plan)
+        else:
+            self._run(content, plan.job, plan.done)
+        return True
+
+    def _rebuild_if_due(self, content: Content, now: float) -> None:
+        ref = content.ref
+        if not isinstance(content, TreeContent) or now < self._rebuild_look_at.get(ref, 0.0):
+            return
+        self._rebuild_look_at[ref] = now + REBUILD_LOOK_S
+        # A tree that is stuck at a record is never ready, but has to forget the others too.
+        is_built = content.is_ready or ref in self._failures
+        is_begun = replacement_of(ref) in self._contents
+        if is_built and not is_begun and is_rebuild_due(content, self._machine):
+            self._add(Rebuild(self.files, self._machine, content, self._remove))
+
+    def _postpone_rebuilds(self) -> None:
+        """Free the disk space that unfinished rebuilds take."""
+        for content in self._order:
+            if isinstance(content, Rebuild) and content.has_files:
+                self._discard(content)
+                self._failures[content.ref] = _Failure(RETRY_S_MAX, self._now + RETRY_S_MAX)
+
+    def _read(self, content: Content, read: Read) -> None:
+        stream_id, bytes_max = content.stream.id, PIECE_BYTES
+        recent = self._machine.recent.read(stream_id, read.offset, bytes_max)
+        if recent is not None:
+            self._digest(content, read, recent)
+            return
+
+        def job() -> list[Batch] | DamagedBatch:
+            try:
+                return self._stream_files.read(stream_id, read.offset, bytes_max)
+            except OffsetOutOfRange:
+                return []  # trimmed meanwhile
+            except DamagedBatch as damage:
+                return damage
+
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._was_read, content, read))
+
+    def _was_read(
+        self, content: Content, read: Read, done: Future[list[Batch] | DamagedBatch]
+    ) -> None:
+        found = done.result()
+        if isinstance(found, DamagedBatch):
+            self._damages.report(content.stream.id, found)
+            self._rest(AGAIN_S)
+        elif found:
+            self._digest(content, read, found)
+        else:
+            self._rest(LOOK_S)
+
+    def _digest(self, content: Content, read: Read, batches: Sequence[Batch]) -> None:
+        def digested(result: object) -> None:
+            content.digested(result, read, clock.now())
+            for offset, reason in read.undecodable.items():
+                self._measures.derived_work_errors["index"] += 1
+                logger.warning(
+                    UNDECODABLE,
+                    *(content.name, content.stream.name, offset, reason),
+                    extra={"stream": content.stream.name, "index": content.name},
+                )
+
+        self._run(content, partial(content.digest, batches, read), digested)
+
+    def _run(
+        self, content: Content, job: Callable[[], object], then: Callable[[object], None]
+    ) -> None:
+        def timed() -> tuple[object, float]:
+            began = clock.now()
+            try:
+                result = job()
+            except Exception as error:
+                result = error
+            return result, clock.now() - began
+
+        self._jobs.run(WorkerThread.INDEX, timed, partial(self._ran, content, then))
+
+    def _ran(
+        self,
+        content: Content,
+        then: Callable[[object], None],
+        done: Future[tuple[object, float]],
+    ) -> None:
+        result, took_s = done.result()
+        pause_s = 0.0
+        if isinstance(result, NoRoom):
+            self._complain(content, result)
+            pause_s = AGAIN_S
+        elif isinstance(result, Exception):
+            self._fail(content, result, is_usable=not isinstance(result, BadIndex))
+        else:
+            self._complained.discard(content.ref)
+            try:
+                then(result)
+            except Exception as error:
+                self._fail(content, error, is_usable=False)
+            is_writing = self._measures.flushed_bytes != self._flushed_bytes
+            self._flushed_bytes = self._measures.flushed_bytes
+            is_live = isinstance(content, TreeContent) and content.is_ready
+            if is_writing:
+                pause_s = took_s * (REST_LIVE if is_live else REST_BUILDING)
+        if content.pending_bytes:
+            self._pending_bytes[content.ref] = content.pending_bytes
+        else:
+            self._pending_bytes.pop(content.ref, None)
+        self._rest(pause_s)
+
+    def _is_paused(self, ref: IndexRef) -> bool:
+        failure = self._failures.get(ref)
+        return failure is not None and self._now < failure.retry_at
+
+    def _fail(self, content: Content, error: Exception, *, is_usable: bool) -> None:
+        """Pause one secondary index, twice as long as last time; rebuild it unless `is_usable`."""
+        last = self._failures.get(content.ref)
+        pause_s = RETRY_S if last is None else min(2 * last.pause_s, RETRY_S_MAX)
+        self._failures[content.ref] = _Failure(pause_s, self._now + pause_s)
+        self._report(content, error, again_in_s=pause_s)
+        if is_usable:
+            content.flush()
+        else:
+            self._discard(content)
+
+    def _report(self, content: Content, error: Exception, **facts: float) -> None:
+        self._measures.derived_work_errors["index"] += 1
+        stream, reason = content.stream.name, f"{type(error).__name__}: {error!s:.200}"
+        logger.error(
+            "building index %s of stream %s failed: %s",
+            *(content.name, stream, reason),
+            extra={"stream": stream, "index": content.name, "reason": reason, **facts},
+            exc_info=None if isinstance(error, BadIndex) else error,
+        )
+
+    def _complain(self, content: Content, error: Exception) -> None:
+        if content.ref not in self._complained:
+            self._complained.add(content.ref)
+            logger.warning(
+                "an index cannot be written", extra={"reason": str(error), "again_in_s": AGAIN_S}
+            )
+
+    def _rest(self, pause_s: float) -> None:
+        self._is_busy = False
+        if pause_s:
+            self._look_at = clock.now() + pause_s
+            self._jobs.call_at(self._look_at, lambda: None)

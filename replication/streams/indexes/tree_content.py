@@ -1,0 +1,390 @@
+"""The content of one btree index on this node, and its next step.
+
+`plan` is asked on the loop; the rest says where it runs. Nothing here is replicated.
+"""
+
+from __future__ import annotations
+
+import logging
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from functools import lru_cache, partial
+from heapq import merge
+from typing import Final
+
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.leapfrog import TreeView
+from cute_logger.storage.indexes.tree_check import TreeCheck, TreeSum
+from cute_logger.storage.indexes.value_tree import Origin, ValueIndex, Witness
+from cute_logger.storage.indexes.values import Source, source_of
+
+from ...runtime import memory
+from ...state.machine import StateMachine
+from ...state.stream import Stream
+from .files import IndexFiles, IndexRef
+from .newest import Digested, Newest
+from .steps import Do, Plan, Read, feed_records
+
+logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # the released name
+
+PART_ENTRIES: Final = 16_000
+"""Entries written in one transaction, which may hold a page for each."""
+BUILDING_ENTRIES_MAX: Final = 300_000
+"""Entries (20 MB) sorted before they are written, until caught up: keys come in no order, and
+writing a page for ten of them costs what it does for one.
+"""
+COMMIT_S: Final = 1.0
+"""Period at which a tree that has caught up is committed; each commit is an fsync."""
+GATHER_S: Final = 0.1
+"""Time for which a tree that has caught up lets fewer than FEW_RECORDS gather: a step costs as much
+as decoding fifty, and a search takes in the newest by itself.
+"""
+FEW_RECORDS: Final = 100
+FAR_RECORDS: Final = 200_000
+"""Lag in records beyond which a tree is not synced until it has caught up."""
+NEAR_RECORDS: Final = 20_000
+CHECK_VISITS: Final = 2_000
+CHECK_STEP_S: Final = 0.1
+"""Time between two steps of the check for rot: ten million entries take eight minutes."""
+CHECK_PAUSE_S: Final = 86_400.0
+"""Time between two checks; the first begins once the tree has caught up."""
+_SORT_ENTRIES_MAX: Final = 64_000
+_ENTRY_OVERHEAD_BYTES: Final = 48
+
+
+class TreeContent:
+    """A btree index."""
+
+    def __init__(
+        self,
+        files: IndexFiles,
+        machine: StateMachine,
+        stream: Stream,
+        name: str,
+        ref: IndexRef,
+        source: Source,
+    ) -> None:
+        self.stream = stream
+        self.name = name
+        self.ref = ref
+        self.source = source
+        self.tree: ValueIndex | None = None
+        """The tree, once it is open and known to be of this stream's records."""
+        self.through = 0
+        """Offset below which every record is in the tree."""
+        self.reached = 0
+        """Offset below which every record is in the tree or in `_runs`."""
+        self.newest: Newest | None = None
+        """The entries above `through`, for searches; None until the tree has caught up once."""
+        self.records = 0
+        """Entries added since the node started."""
+        self.is_hurried = False
+        """True while a search waits for records that are not in the tree yet."""
+        self.pending_bytes = 0
+        """Memory of the entries that are not committed yet."""
+        self._files = files
+        self._machine = machine
+        self._must_commit = False
+        self._opened: ValueIndex | None = None
+        self._runs: list[list[bytes]] = []
+        """Sorted lists of entries not committed yet. Changed on the index thread only."""
+        self._parts: Iterator[tuple[list[bytes], bool]] | None = None
+        self._count = 0
+        self._sum = TreeSum()
+        """Checksum of the entries that are not in the tree yet, or above its `through`."""
+        self._witness: Witness | None = None
+        self._pending_since: float | None = None
+        self._digested_at = 0.0
+        self._check: TreeCheck | None = None
+        self._check_at = 0.0
+
+    @property
+    def is_open(self) -> bool:
+        """True once the tree has files."""
+        return self._opened is not None
+
+    @property
+    def is_ready(self) -> bool:
+        """True once the tree has caught up."""
+        return self.newest is not None
+
+    def view(self) -> TreeView | None:
+        """Return the entries that there are now, committed or not; None without a tree."""
+        if self.tree is None:
+            return None
+        if self.newest is None:
+            return TreeView(self.tree, self.through, (), self.through)
+        return TreeView(self.tree, self.through, self.newest.runs, self.newest.end)
+
+    def plan(self, now: float) -> Plan:
+        return self.plan_up_to(self.stream.next_offset, now)
+
+    def plan_up_to(self, end: int, now: float) -> Plan:
+        """Return the next step towards covering the offsets below `end`."""
+        start = self.stream.log_start_offset
+        if self._opened is None:
+            origin = origin_of(self._machine, self.stream)
+            return Do(
+                lambda: self._files.open_tree(self.ref, origin, lambda at: end - at > FAR_RECORDS),
+                self._was_opened,
+            )
+        if self.tree is None:
+            if self.through > end:
+                return self._begin_anew("it covers more than the stream has")
+            if self.through <= start or self._witness is None:
+                self.tree = self._opened
+            else:
+                return Read(self.through - 1, self.through)
+        if not self.tree.is_open:
+            return self._begin_anew("its file could not be opened again")
+        if self.tree.through != self.through:  # `replace_with` has raised after the rename
+            self.was_replaced()
+        if self.reached < start:
+            self.reached = start
+        self._note_pending(now)
+        if self._is_commit_due(now, end):
+            return self._commit(end)
+        if self.tree.is_backfilling and end - self.through < NEAR_RECORDS:
+            return Do(partial(_end_backfill, self.tree))
+        if self.reached < end:
+            is_few = end - self.reached < FEW_RECORDS and now < self._digested_at + GATHER_S
+            return None if is_few and self.is_ready else self._plan_taking_in(end, now)
+        self._has_caught_up(end)
+        return self._plan_check(now)
+
+    def _has_caught_up(self, end: int) -> None:
+        """Mark the tree ready if it covers `end`, the stream's end when the step was planned."""
+        if self.through >= end:
+            self.newest = self.newest or Newest(self.source, self.through)
+            self.is_hurried = False
+
+    def _note_pending(self, now: float) -> None:
+        if self.reached > self.through and self._pending_since is None:
+            self._pending_since = now
+
+    def _is_commit_due(self, now: float, end: int) -> bool:
+        if self._pending_since is None:
+            return False
+        if self._parts is not None or self._must_commit:
+            return True
+        if self._count >= (PART_ENTRIES if self.is_ready else BUILDING_ENTRIES_MAX):
+            return True
+        is_late = now - self._pending_since >= COMMIT_S
+        is_wanted = is_late or self.is_hurried or not self.is_ready
+        return (self.reached >= end and is_wanted) or (is_late and self.is_ready)
+
+    def _was_opened(self, opened: object) -> None:
+        assert isinstance(opened, ValueIndex)
+        self._opened = opened
+        self.through = self.reached = opened.through
+        self._witness = opened.witness
+
+    def _begin_anew(self, reason: str) -> Do:
+        logger.warning(
+            "an index is not usable, builds it anew",
+            extra={"stream": self.stream.name, "index": self.name, "reason": reason},
+        )
+        self.forget()
+        return Do(partial(self._files.remove, self.ref))
+
+    def forget(self) -> None:
+        """Begin again at the stream's start: the files are gone, or about to go."""
+        self._opened = self.tree = self.newest = None
+        self._restart_at(0, None)
+
+    def was_replaced(self) -> None:
+        """Continue from the end of the file that the tree has taken over.
+
+        Uncommitted entries are dropped: they may be of records that were removed since.
+        """
+        assert self.tree is not None
+        self._restart_at(self.tree.through, self.tree.witness)
+        if self.newest is not None:
+            self.newest = Newest(self.source, self.through)
+
+    def _restart_at(self, through: int, witness: Witness | None) -> None:
+        self.through = self.reached = through
+        self._witness = witness
+        self._runs, self._parts, self._sum = [], None, TreeSum()
+        self._count = self.pending_bytes = 0
+        self._pending_since = self._check = None
+
+    def flush(self) -> None:
+        """Have the next steps commit the entries that wait in memory."""
+        self._must_commit = True
+
+    # ---- taking in
+
+    def _plan_taking_in(self, end: int, now: float) -> Plan:
+        read = Read(self.reached, end)
+        if self.newest is None or (added := self.newest.take_added(self.reached)) is None:
+            return read
+        return Do(partial(self._gather, added), partial(self.digested, read=read, now=now))
+
+    def digest(self, batches: Sequence[Batch], read: Read) -> object:
+        if self.tree is None:
+            return batches[0] if batches else None
+        entries: list[bytes] = []
+
+        def take(records: Sequence[StoredRecord]) -> int:
+            found = self.source.entries(records)
+            entries.extend(found)
+            return len(found)
+
+        reached, witness = feed_records(batches, read, self.source, take)
+        return self._gather(Digested(reached, entries, witness))
+
+    def _gather(self, digested: Digested) -> Digested:
+        """Keep entries for the next commit, on the index thread."""
+        entries = _sorted(digested.entries)
+        self._sum = self._sum.plus(TreeSum.of(entries))
+        self._runs.append(entries)
+        self.pending_bytes += sum(map(len, entries)) + _ENTRY_OVERHEAD_BYTES * len(entries)
+        return digested._replace(entries=entries)
+
+    def digested(self, result: object, read: Read, now: float) -> None:
+        if self.tree is None:
+            self._check_witness(result, read.offset)
+            return
+        assert isinstance(result, Digested)
+        self.reached, entries, self._witness = result
+        self._count += len(entries)
+        self._digested_at = now
+        if self.newest is not None:
+            self.newest.add(read.offset, self.reached, entries)
+
+    def _check_witness(self, batch: object, offset: int) -> None:
+        """Trust the tree if its newest batch still has the same term and Raft index.
+
+        A cluster that lost committed entries has other records at the same offsets.
+        """
+        is_there = isinstance(batch, Batch) and batch.base_offset <= offset < batch.next_offset
+        if is_there and isinstance(batch, Batch) and (batch.term, batch.index) != self._witness:
+            self.through = self.stream.next_offset + 1
+        else:
+            self.tree = self._opened
+
+    def _commit(self, end: int) -> Do:
+        """Write the next part; the last one moves `through`."""
+        tree, count = self.tree, self._count
+        assert tree is not None
+        reached, witness = self.reached, self._witness
+
+        def job() -> bool:
+            if self._parts is None:
+                self._parts = in_parts(self._runs)
+            part, is_last = next(self._parts)
+            through, proof = (reached, witness) if is_last else (tree.through, tree.witness)
+            try:
+                tree.add(part, through, proof, self._sum if is_last else TreeSum())
+            except BaseException:
+                self._parts = None  # begin again with the first part: adding twice does no harm
+                raise
+            if is_last:
+                self._runs, self._parts, self._sum = [], None, TreeSum()
+                self.pending_bytes = 0
+                if tree.is_backfilling:
+                    memory.give_back()
+            return is_last
+
+        def done(is_last: object) -> None:
+            if is_last:
+                self.through = reached
+                self.records += count
+                self._count = 0
+                if self.newest is not None:
+                    self.newest.committed(reached)
+                self._pending_since, self._must_commit = None, False
+                self._has_caught_up(end)
+
+        return Do(job, done)
+
+    # ---- rot
+
+    def _plan_check(self, now: float) -> Plan:
+        """Walk all entries now and then, since no search misses a lost one. BadIndex rebuilds."""
+        tree = self.tree
+        assert tree is not None
+        if now < self._check_at:
+            return None
+        self._check_at = now + CHECK_STEP_S
+
+        def job() -> bool:
+            if self._check is None:
+                self._check = tree.begin_check()
+            return tree.check(self._check, CHECK_VISITS)
+
+        def done(is_whole: object) -> None:
+            if is_whole:
+                self._check = None
+                self._check_at = now + CHECK_PAUSE_S
+
+        return Do(job, done)
+
+
+def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
+    """Yield the runs' entries in order, in parts of about PART_ENTRIES, and whether each part is
+    the last. Nothing is sorted as a whole: that would hold Python's lock for long.
+    """
+    count = sum(map(len, runs))
+    step = max(1, PART_ENTRIES // 256)
+    # Each run's sample starts elsewhere: else short runs would give only their small entries.
+    sample = sorted(
+        entry for number, run in enumerate(runs) for entry in run[number * 29 % step :: step]
+    )
+    cuts = range(1, -(-count // PART_ENTRIES) if sample else 1)
+    bounds = [sample[cut * len(sample) // (len(cuts) + 1)] for cut in cuts]
+    starts = [0] * len(runs)
+    for bound in bounds:
+        part: list[bytes] = []
+        for number, run in enumerate(runs):
+            end = bisect_left(run, bound, starts[number])
+            part += run[starts[number] : end]
+            starts[number] = end
+        part.sort()
+        yield part, False
+    rest = [entry for start, run in zip(starts, runs, strict=True) for entry in run[start:]]
+    rest.sort()
+    yield rest, True
+
+
+@lru_cache(1024)
+def find_source(on: str) -> Source:
+    """Return the source that `on` names; one that finds nothing if this version lacks it."""
+    try:
+        return source_of(on)
+    except ValueError:
+        return source_of("key")._replace(values=lambda record: (), entries=lambda records: [])
+
+
+def origin_of(machine: StateMachine, stream: Stream) -> Origin:
+    """Return the origin of a tree that begins to read the stream now."""
+    # The files may still have records that the list of segments counts as removed.
+    removed = 0 if is_compacting(machine, stream) else stream.next_offset - stream.segments.count
+    return Origin(removed, stream.log_start_offset, machine.log_time)
+
+
+def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = None) -> bool:
+    """Return whether a compaction of the stream, or of `offset`, has not reached the files yet."""
+    return any(
+        stream_id == stream.id
+        and not run.side
+        and (offset is None or run.base_offset <= offset < run.end_offset)
+        for stream_id, run in machine.backlog.compactions
+    )
+
+
+def _sorted(entries: list[bytes]) -> list[bytes]:
+    """Sort entries; one record may have too many for `sort`, which holds Python's lock."""
+    if len(entries) <= _SORT_ENTRIES_MAX:
+        return sorted(entries)
+    starts = range(0, len(entries), _SORT_ENTRIES_MAX)
+    return list(merge(*[sorted(entries[at : at + _SORT_ENTRIES_MAX]) for at in starts]))
+
+
+def _end_backfill(tree: ValueIndex) -> None:
+    tree.end_backfill()
+    # Entries and pages by the ten thousand: of what is free by now, a node that has built an index
+    # of five million would keep 150 MB.
+    memory.give_back()

@@ -1,0 +1,112 @@
+"""The extent of a stopped node's data: the state after the last entry of its log.
+
+The log behind the checkpoint is applied in memory, to its end: also entries of which nobody knows
+whether a majority had them. Nothing on the disk is changed.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.inspection.findings import Finding
+from cute_logger.storage.inspection.stopped_folder import StoppedFolder
+from cute_logger.storage.inspection.wal_scan import WalScan
+from cute_logger.storage.wal.frame import FrameKind
+from cute_logger.storage.wal.wal import Entry
+
+from ...raft.members import decode_config
+from ...raft.upstream import COMMAND, MEMBERS
+from ...state import sections as snapshot
+from ...state.machine import StateMachine
+from ...state.recent import Recent
+
+
+@dataclass(frozen=True, slots=True)
+class StreamExtent:
+    log_start_offset: int
+    next_offset: int
+    records: int
+    last_timestamp: int | None
+    """Timestamp of the newest append, ms since the epoch; None if there never was one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    path: str
+    node: str | None
+    cluster_id: str | None
+    last_index: int
+    last_term: int
+    streams: dict[str, StreamExtent]
+    damage: str | None
+    """The first damage met, if any; the other fields go as far as the data does without it."""
+
+    @property
+    def reach(self) -> tuple[int, int]:
+        """Sort key: of two nodes the greater has all that was acknowledged, if either has."""
+        return self.last_term, self.last_index
+
+
+def survey(folder: StoppedFolder) -> Survey:
+    """Survey a folder; blocks, and holds the log's tail in memory. StorageError, OSError."""
+    machine = StateMachine(Recent(0), 0)
+    damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
+    path = checkpoint.path_in(folder.path)
+    if folder.files.exists(path):
+        snapshot.restore(checkpoint.read(folder.files, path), machine)
+    for entry in log_behind(folder, machine.applied_index, damages):
+        replay(machine, entry)
+        machine.backlog.take_unwritten()
+    return Survey(
+        folder.path,
+        folder.mark.id if folder.mark is not None else None,
+        machine.cluster_id,
+        machine.applied_index,
+        machine.applied_term,
+        extents(machine),
+        damages[0] if damages else None,
+    )
+
+
+def extents(machine: StateMachine) -> dict[str, StreamExtent]:
+    return {
+        name: StreamExtent(
+            stream.log_start_offset,
+            stream.next_offset,
+            min(stream.segments.count, stream.next_offset - stream.log_start_offset),
+            stream.last_timestamp,
+        )
+        for name, stream in sorted(machine.streams.items())
+    }
+
+
+def replay(machine: StateMachine, entry: Entry) -> None:
+    """Apply one more entry, as if it were known to be committed."""
+    payload = memoryview(entry.payload)
+    if payload[:1] == MEMBERS:
+        machine.settle(entry.index, decode_config(payload[1:]))
+    command = payload[1:] if payload[:1] == COMMAND else None
+    machine.apply(entry.index, entry.term, command)
+
+
+def log_behind(folder: StoppedFolder, applied_index: int, damages: list[str]) -> list[Entry]:
+    """Return the entries after the checkpoint, without those that were truncated."""
+    entries: dict[int, Entry] = {}
+    for found in WalScan(folder.files, folder.wal_folder).run():
+        if isinstance(found, Finding):
+            if found.is_damage:
+                damages.append(f"{folder.relative(found.path)}: {found.reason}")
+            continue
+        frame = found.frame
+        if frame.kind == FrameKind.ENTRY and frame.index > applied_index:
+            entries[frame.index] = Entry(frame.payload, frame.index, frame.term)
+        elif frame.kind == FrameKind.TRUNCATE:
+            for index in range(frame.index, max(entries, default=0) + 1):
+                entries.pop(index, None)
+        elif frame.kind == FrameKind.RESET:
+            entries.clear()
+    last = applied_index
+    while last + 1 in entries:
+        last += 1
+    return [entries[index] for index in range(applied_index + 1, last + 1)]

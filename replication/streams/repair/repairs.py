@@ -1,0 +1,291 @@
+"""Damaged bytes of the streams' segments, replaced from other nodes while everything goes on.
+
+Replicas' segments are equal byte for byte, so what one node cannot read any more another one has.
+Damage is reported by its place, a stream and an offset: by a reader, a peer's request, the scrub or
+the start. One place at a time is taken up:
+
+    is it still there?  →  ask the leader, then the others  →  repair, and verify what follows
+
+A copy comes checked from the other node's own files, and is checked again here, against its
+surroundings too, before anything is written. A place that nobody could help with is tried again
+later; one whose stream was deleted or whose segment was trimmed away is forgotten.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple
+
+from cute_logger.storage.errors import BadCopy, DamagedBatch
+from cute_logger.storage.segments.names import generation_of
+
+from ...model.measures import DamagedPlace
+from ...raft.messages import RepairData, RepairRead
+from ...runtime import clock
+from ...runtime.runtime import WorkerThread
+from ...transport.fetcher import PIECE_BYTES, Fetcher, Steps
+from ..disk.work_context import WorkContext
+from .scrub import Scrub
+
+logger = logging.getLogger("cute_logger.replication.repair.repairs")  # the released name
+
+PENDING_MAX = 1_000
+"""Pending repairs, at most; damage beyond that is forgotten, and found again later."""
+COPY_BYTES_MAX = 1 << 20
+"""Size of a copy for another node, at most; a larger batch goes whole."""
+AGAIN_S = 1.0
+"""Pause after all nodes were asked in vain; it doubles up to `AGAIN_S_MAX`."""
+AGAIN_S_MAX = 10.0
+AWAY = "away"
+"""State of a copy whose node cannot be reached, or did not answer."""
+DAMAGED = "damaged"
+"""State of a copy that is damaged or missing on its node too."""
+UNFIT = "unfit"
+"""State of a copy that does not fit between this node's batches."""
+
+Then = Callable[[bool], None]
+
+
+@dataclass(slots=True)
+class PendingRepair:
+    """The damage at one offset of one stream."""
+
+    stream_id: int
+    damage: DamagedBatch
+    repaired_bytes: int = 0
+    failures: int = 0
+    again_at: float = 0.0
+    copies: dict[str, str] = field(default_factory=dict)
+    """State of each peer's copy when it was last asked for, by node."""
+    waiting: list[Then] = field(default_factory=list)
+
+    @property
+    def key(self) -> tuple[int, int]:
+        return self.stream_id, self.damage.offset
+
+    @property
+    def generation(self) -> int:
+        """Generation of the damaged segment, which compaction may have replaced by now."""
+        return generation_of(self.damage.path)
+
+    def facts(self) -> dict[str, object]:
+        damage = self.damage
+        return {"path": damage.path, "position": damage.position, "reason": damage.reason}
+
+
+class Repaired(NamedTuple):
+    """The outcome of writing one copy."""
+
+    written_bytes: int = 0
+    end_offset: int | None = None
+    """Offset up to which the damage is repaired; None if it is not."""
+    damage: DamagedBatch | None = None
+    """Damage that is left: before, at or after the repaired batches."""
+    refused: str | None = None
+    """The reason that the copy was refused."""
+
+
+class Repairs:
+    def __init__(self, context: WorkContext, renew_checkpoint: Callable[[], None]) -> None:
+        self._jobs = context.jobs
+        self._core = context.core
+        self._machine = context.machine
+        self._stream_files = context.stream_files
+        self._measures = context.measures
+        self._post = context.core.gate.post
+        self._wake = context.wake
+        self._pending: dict[tuple[int, int], PendingRepair] = {}
+        self._fetcher = Fetcher(self._jobs, self._post)
+        self._scrub = Scrub(context, self, renew_checkpoint)
+        for stream_id, damage in self._stream_files.found_damaged:
+            self._note(stream_id, damage)
+
+    def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
+        """Have a batch repaired. `then` gets True to read again, False if nobody can help now."""
+        pending = self._note(damage.side or stream_id, damage)
+        self._wake()
+        if then is None:
+            return
+        if pending is None or (pending.failures and pending.again_at > clock.now()):
+            then(False)
+        else:
+            pending.waiting.append(then)
+
+    def _note(self, stream_id: int, damage: DamagedBatch) -> PendingRepair | None:
+        pending = self._pending.get((stream_id, damage.offset))
+        if pending is None and len(self._pending) < PENDING_MAX:
+            pending = PendingRepair(stream_id, damage)
+            self._pending[pending.key] = pending
+            logger.warning("damaged", extra=pending.facts())
+        return pending
+
+    def is_damaged(self, stream_id: int, offset: int) -> bool:
+        return (stream_id, offset) in self._pending
+
+    @property
+    def count(self) -> int:
+        """Number of pending repairs."""
+        return len(self._pending)
+
+    @property
+    def unrepaired_count(self) -> int:
+        """Number of pending repairs that no peer could help with so far."""
+        return sum(pending.failures > 0 for pending in self._pending.values())
+
+    def copies(self, stream_id: int, offset: int) -> dict[str, str]:
+        """Return the state of each peer's copy of a damaged batch, by node."""
+        pending = self._pending.get((stream_id, offset))
+        return pending.copies if pending is not None else {}
+
+    def places(self, count_max: int) -> list[DamagedPlace]:
+        """Describe the first `count_max` pending repairs."""
+        names = {stream.id: stream.name for stream in self._machine.with_sides()}
+        return [
+            DamagedPlace(
+                names.get(pending.stream_id),
+                pending.damage.base_offset,
+                pending.damage.position,
+                pending.damage.offset,
+                pending.damage.reason,
+                pending.copies,
+            )
+            for pending in list(self._pending.values())[:count_max]
+        ]
+
+    def poll(self) -> None:
+        """Step the scrub, and take up the next repair that is due."""
+        now = clock.now()
+        self._scrub.poll(now)
+        if self._fetcher.is_busy:
+            self._fetcher.stop_waiting(now)
+            return
+        due = (pending for pending in self._pending.values() if pending.again_at <= now)
+        pending = next(due, None)
+        if pending is not None:
+            self._take_up(pending)
+
+    # ---- this node's damage
+
+    def _take_up(self, pending: PendingRepair) -> None:
+        peers = self._core.connected_members()
+        others = [member.id for member in self._core.members.newest.members]
+        node_id = self._core.members.node_id
+        pending.copies = {each: AWAY for each in sorted(others) if each != node_id}
+        if not peers and len(others) > 1:
+            # No peer is connected, as at a start or in a partition: readers go on waiting.
+            pending.again_at = clock.now() + AGAIN_S
+            return
+        self._fetcher.begin(self._repair(pending, peers))
+
+    def _repair(self, pending: PendingRepair, peers: list[str]) -> Steps:
+        """Ask one node after the other, until one has a copy that fits."""
+        generation = yield partial(self._stream_files.generation_at, *pending.key)
+        if generation != pending.generation:
+            self._end(pending, "the damaged segment is gone")
+            return
+        for peer in peers:
+            wanted = (*pending.key, PIECE_BYTES, generation)
+            answer = yield self._fetcher.ask(peer, RepairRead, *wanted)
+            if answer is None:
+                continue
+            if answer.data is None:
+                pending.copies[peer] = DAMAGED
+                continue
+            repaired: Repaired = yield partial(self._write, pending, answer.data)
+            if repaired.refused is None:
+                self._repaired(pending, repaired)
+                return
+            facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
+            logger.warning("a bad copy", extra=facts)
+            pending.copies[peer] = UNFIT
+        self._put_off(pending)
+
+    def on_data(self, peer: str, message: RepairData) -> None:
+        """Take a peer's copy, or its refusal."""
+        self._fetcher.answered(peer, message)
+
+    def _write(self, pending: PendingRepair, data: bytes) -> Repaired:
+        files, (stream_id, offset) = self._stream_files, pending.key
+        if files.generation_at(stream_id, offset) != pending.generation:
+            return Repaired(end_offset=offset)
+        try:
+            behind, written = files.repair(stream_id, offset, data)
+        except DamagedBatch as damage:
+            return Repaired(damage=damage)
+        except BadCopy as error:
+            return Repaired(refused=str(error))
+        try:
+            files.verify(stream_id, behind, PIECE_BYTES)
+        except DamagedBatch as damage:
+            return Repaired(written, behind.offset, damage)
+        return Repaired(written, behind.offset)
+
+    def _repaired(self, pending: PendingRepair, repaired: Repaired) -> None:
+        written, end_offset, damage, _ = repaired
+        pending.repaired_bytes += written
+        self._measures.repaired_bytes += written
+        if end_offset is None:
+            self._put_off(pending)
+        elif damage is not None and damage.offset == end_offset:
+            self._go_on(pending, damage)
+            return
+        else:
+            self._end(pending, "mended")
+        if damage is not None:
+            self.report(pending.stream_id, damage)
+
+    def _go_on(self, pending: PendingRepair, damage: DamagedBatch) -> None:
+        """Move a repair on to the next batch, which is damaged too."""
+        del self._pending[pending.key]
+        self._answer(pending, True)
+        pending.damage = damage
+        self._pending.setdefault(pending.key, pending)
+
+    def _end(self, pending: PendingRepair, event: str) -> None:
+        logger.info(event, extra={**pending.facts(), "bytes": pending.repaired_bytes})
+        del self._pending[pending.key]
+        self._answer(pending, True)
+
+    def _put_off(self, pending: PendingRepair) -> None:
+        """Retry later: nobody can help now, or earlier damage must be repaired first."""
+        pause_s = min(AGAIN_S * 2**pending.failures, AGAIN_S_MAX)
+        pending.failures = min(pending.failures + 1, 10)
+        pending.again_at = clock.now() + pause_s
+        if pending.failures == 1:
+            facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
+            logger.warning("not mended yet", extra=facts)
+        self._answer(pending, False)
+
+    def _answer(self, pending: PendingRepair, is_repaired: bool) -> None:
+        waiting, pending.waiting = pending.waiting, []
+        for then in waiting:
+            then(is_repaired)
+
+    # ---- another node's damage
+
+    def on_read(self, peer: str, request: RepairRead) -> None:
+        """Send the batches that another node lacks, if they are sound here."""
+        job = partial(self._copy, request)
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._copied, peer, request))
+
+    def _copy(self, request: RepairRead) -> bytes | DamagedBatch | None:
+        bytes_max = min(request.bytes_max, COPY_BYTES_MAX)
+        try:
+            return self._stream_files.copy(
+                request.stream_id, request.offset, bytes_max, request.generation
+            )
+        except DamagedBatch as damage:
+            return damage
+
+    def _copied(
+        self, peer: str, request: RepairRead, done: Future[bytes | DamagedBatch | None]
+    ) -> None:
+        data = done.result()
+        if isinstance(data, DamagedBatch):
+            self.report(request.stream_id, data)
+            data = None
+        self._post(peer, RepairData(request.request, data))

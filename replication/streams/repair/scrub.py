@@ -1,0 +1,189 @@
+"""The scrub: reads all segments and the checkpoint slowly, to find damage while peers can help.
+
+One small job at a time on the streams thread, so that whoever wants something else from the disk
+waits for one piece at most. At a damaged place it waits a while for the repair and goes on from
+there. If the repair does not come, it goes on with the next segment: another node that cannot help
+with one place will hardly help with the next.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from typing import Protocol
+
+from cute_logger.storage.errors import Damaged, DamagedBatch
+from cute_logger.storage.filesystem import FileSystem
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.log.verify import VerifyCursor
+
+from ...model.measures import Measures
+from ...runtime.runtime import WorkerThread
+from ..disk.work_context import WorkContext
+
+logger = logging.getLogger("cute_logger.replication.repair.scrub")  # the released name
+
+PIECE_BYTES = 64 << 10
+STEP_BYTES_MIN = 16 << 10
+"""Bytes that a job is charged at least, however little it read."""
+FIRST_S = 10.0
+"""Time from the start to the first round."""
+LATE_S_MAX = 1.0
+"""Lost time that the pace makes up for, at most."""
+REPAIR_S = 10.0
+
+
+class Damages(Protocol):
+    """The receiver of damage reports."""
+
+    def report(self, stream_id: int, damage: DamagedBatch) -> None: ...
+    def is_damaged(self, stream_id: int, offset: int) -> bool: ...
+
+
+class Scrub:
+    def __init__(
+        self, context: WorkContext, damages: Damages, renew_checkpoint: Callable[[], None]
+    ) -> None:
+        self._jobs = context.jobs
+        self._machine = context.machine
+        self._stream_files = context.stream_files
+        self._limits = context.limits
+        self._measures = context.measures
+        self._damages = damages
+        self._checkpoint = CheckpointScrub(
+            context.files, context.folder.path, context.measures, renew_checkpoint
+        )
+        self._is_at_checkpoint = False
+        self._is_reading = False
+        self._next_at: float | None = None
+        self._streams: list[int] = []
+        """Ids of the streams left in this round, the current one last."""
+        self._cursor = VerifyCursor()
+        self._waits_for: DamagedBatch | None = None
+        self._waits_until = 0.0
+
+    def poll(self, now: float) -> None:
+        """Begin the next step if it is due."""
+        if self._is_reading or not self._limits.scrub_bytes_per_s:
+            return
+        if self._next_at is None:
+            self._next_at = now + min(FIRST_S, self._limits.scrub_pause_s)
+        if not (self._streams or self._is_at_checkpoint):  # the pause may have become shorter
+            self._next_at = min(self._next_at, now + self._limits.scrub_pause_s)
+        if now < self._next_at or self._is_waiting(now):
+            return
+        self._next_at = max(self._next_at, now - LATE_S_MAX)
+        self._is_reading = True
+        if not self._streams and not self._is_at_checkpoint:
+            self._streams = [stream.id for stream in self._machine.with_sides()]
+            self._cursor = VerifyCursor()
+            self._is_at_checkpoint = True
+            self._checkpoint.begin()
+        if self._is_at_checkpoint:
+            self._jobs.run(WorkerThread.STREAMS, self._checkpoint.step, self._checkpoint_stepped)
+            return
+        skips, self._waits_for = self._waits_for, None
+        job = partial(self._step, self._streams[-1], self._cursor, skips)
+        self._jobs.run(WorkerThread.STREAMS, job, self._stepped)
+
+    def _checkpoint_stepped(self, done: Future[checkpoint.SectionPlace | Damaged | None]) -> None:
+        self._is_reading = False
+        size = self._checkpoint.stepped(done.result())
+        if size is None:
+            self._is_at_checkpoint = False
+        else:
+            self._measures.scrubbed_bytes += size
+        self._next(size or 0)
+
+    def _next(self, size: int) -> None:
+        """Set the next step by the bytes just read, or the next round after the last."""
+        assert self._next_at is not None
+        if self._streams or self._is_at_checkpoint:
+            self._next_at += max(size, STEP_BYTES_MIN) / self._limits.scrub_bytes_per_s
+        else:
+            self._next_at += self._limits.scrub_pause_s
+
+    def _is_waiting(self, now: float) -> bool:
+        """Return whether the scrub still waits for the repair of the damage that it found."""
+        damage = self._waits_for
+        if damage is None:
+            return False
+        if self._damages.is_damaged(self._streams[-1], damage.offset):
+            return now < self._waits_until
+        self._waits_for = None
+        return False
+
+    def _step(
+        self, stream_id: int, at: VerifyCursor, skips: DamagedBatch | None
+    ) -> tuple[VerifyCursor, int] | DamagedBatch | None:
+        if skips is not None:
+            return self._stream_files.skip_segment(stream_id, skips.offset), 0
+        try:
+            return self._stream_files.verify(stream_id, at, PIECE_BYTES)
+        except DamagedBatch as damage:
+            return damage
+
+    def _stepped(self, done: Future[tuple[VerifyCursor, int] | DamagedBatch | None]) -> None:
+        self._is_reading = False
+        assert self._next_at is not None
+        found, size = done.result(), 0
+        if isinstance(found, DamagedBatch):
+            self._waits_for = found
+            self._waits_until = self._next_at + REPAIR_S
+            self._cursor = VerifyCursor(found.offset)
+            self._damages.report(self._streams[-1], found)
+        elif found is not None:
+            self._cursor, size = found
+            self._measures.scrubbed_bytes += size
+        else:
+            self._streams.pop()
+            self._cursor = VerifyCursor()
+        self._next(size)
+
+
+class CheckpointScrub:
+    """The scrub of the checkpoint, a section at a time.
+
+    A damaged checkpoint is simply written anew, since memory has all of what it says. Unnoticed, it
+    would make the next start fetch everything from another node.
+    """
+
+    def __init__(
+        self, files: FileSystem, folder: str, measures: Measures, renew: Callable[[], None]
+    ) -> None:
+        self._files = files
+        self._path = checkpoint.path_in(folder)
+        self._measures = measures
+        self._renew = renew
+        self._at = checkpoint.SectionPlace()
+        self._saved = 0
+        """Number of checkpoints saved when this pass began."""
+
+    def begin(self) -> None:
+        self._at = checkpoint.SectionPlace()
+        self._saved = self._measures.checkpoints
+
+    def step(self) -> checkpoint.SectionPlace | Damaged | None:
+        """Check the next section, on the streams thread."""
+        try:
+            if self._files.exists(self._path):
+                return checkpoint.check_next(self._files, self._path, self._at)
+        except Damaged as damage:
+            return damage
+        return None
+
+    def stepped(self, found: checkpoint.SectionPlace | Damaged | None) -> int | None:
+        """Take the result of `step`, and return the bytes it checked; None at the end."""
+        if self._measures.checkpoints != self._saved:
+            # A new checkpoint has replaced the one being read.
+            return None
+        if isinstance(found, Damaged):
+            logger.error("the checkpoint is damaged", extra={"reason": str(found)})
+            self._measures.damaged_checkpoints += 1
+            self._renew()
+        if not isinstance(found, checkpoint.SectionPlace):
+            return None
+        size, self._at = found.position - self._at.position, found
+        return size

@@ -1,0 +1,230 @@
+"""One page of a search for a range or a prefix: in order of value, ties by offset.
+
+The index's order is merged with that of a scan of what it does not cover, so that scan has to be
+whole; if it would be too long, NotReady. A record with several values in the range counts once, at
+the first of them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left
+from collections.abc import Callable, Hashable, Mapping
+from functools import partial
+from typing import Final
+
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.tree_entries import Found, Hit, entry, split
+from cute_logger.storage.indexes.value_tree import BadIndex
+from cute_logger.storage.indexes.values import encode
+
+from ...errors import NotReady
+from ...state.stream import Stream
+from ..indexes.tree_content import TreeContent
+from .fetched import RecordCache
+from .parts import Page, Reader, index_newest
+from .scan import ROUNDS, SCAN_BYTES, VISITS_MAX, Scan
+from .terms import Terms
+
+TAIL_RECORDS_MAX: Final = 20_000
+"""Records that the secondary index may lag behind."""
+TAIL_WAIT_S: Final = 2.0
+TAIL_LOOK_S: Final = 0.02
+FIRST_HITS_MAX: Final = 100_000
+"""Records whose first hit is remembered between pages, for all searches together."""
+
+
+class FirstHits:
+    """The hit at which searches of arrays meet each record, remembered from page to page.
+
+    Each further element in the range is a hit too, and would have the record parsed again.
+    """
+
+    def __init__(self) -> None:
+        self._hashes: dict[tuple[Hashable, int], int] = {}
+
+    def keep(self, search: Hashable, firsts: Mapping[int, bytes]) -> None:
+        """Remember the encoded values at which `search` meets records, by offset."""
+        if len(self._hashes) + len(firsts) > FIRST_HITS_MAX:
+            self._hashes = {}
+        self._hashes.update({(search, offset): hash(value) for offset, value in firsts.items()})
+
+    def rules_out(self, search: Hashable, hit: Hit) -> bool:
+        """Return True if `search` is known to meet the hit's record at another value."""
+        known = self._hashes.get((search, hit.offset))
+        return known is not None and known != hash(hit.value)
+
+
+class _InRange:
+    """The records that have a value in the range."""
+
+    def __init__(self, terms: Terms) -> None:
+        self.firsts: dict[int, bytes] = {}
+        """The encoded value at which the search meets each accepted record, by offset."""
+        self.sources = (terms.source,)
+        self.values_seen = 0
+        self._terms = terms
+
+    def accepts(self, record: StoredRecord) -> bool:
+        """Return whether the record matches."""
+        terms = self._terms
+        values = terms.source.values(record)
+        self.values_seen += len(values)
+        choose = max if terms.is_descending else min
+        if (first := choose(terms.accepted(values), default=None)) is not None:
+            self.firsts[record.offset] = encode(first)
+        return first is not None
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return True: the bytes of a batch do not tell whether a value lies in a range."""
+        return True
+
+
+class ValueSearch(Scan):
+    """One page of a search in order of value."""
+
+    def __init__(
+        self,
+        stream: Stream,
+        terms: Terms,
+        reader: Reader,
+        cache: RecordCache,
+        page: Page,
+        *,
+        tree: TreeContent | None,
+        hurry: Callable[[], None],
+        first_hits: FirstHits,
+        identity: Hashable,
+    ) -> None:
+        """`identity` is equal for all pages of a search, and for no other search."""
+        wanted = _InRange(terms)
+        super().__init__(stream, wanted, reader, cache, page)
+        self._firsts = wanted.firsts
+        self._first_hits = first_hits
+        self._identity = identity
+        self._terms = terms
+        self._tree = tree
+        self._hurry = hurry
+        self._end = stream.next_offset
+
+    async def after(self, after: Hit | None) -> Hit | None:
+        """Fill the page from behind the hit `after`; return the next `after`, None at the end."""
+        await self._catch_up()
+        after = await self._fill(after)
+        if after is not None and self._terms.source.is_array:
+            self._first_hits.keep(self._identity, self._firsts)
+        return after
+
+    async def _fill(self, after: Hit | None) -> Hit | None:
+        # The last round passes over the other elements of large arrays.
+        for least in (*ROUNDS, VISITS_MAX):
+            hits, stop = await self._hits(after, max(least, self.page.room + 1))
+            done = await self._take([hit.offset for hit in hits], partial(self._is_duplicate, hits))
+            if done < len(hits):
+                return hits[done - 1] if done else after
+            after = stop
+            if stop is None or self.page.records or self._left_bytes <= 0:
+                break
+        return after
+
+    async def _hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
+        """Return about `count` hits behind `after`, and the last entry visited; None at the end."""
+        is_reverse = self._terms.is_descending
+        low, high = self._terms.span()
+        if after is not None and is_reverse:
+            high = _key(after)
+        elif after is not None:
+            low = _key(after) + b"\0"
+        uncommitted, covered = self._uncommitted(low, high)
+        through, hits, stop = await self._look_up(low, high, count)
+        if through in covered:  # else the tree has failed, or has got further meanwhile
+            hits += (hit for hit in map(split, uncommitted) if through <= hit.offset < self._end)
+            through = covered.stop
+        hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
+        hits.sort(key=_key, reverse=is_reverse)
+        if stop is not None:
+            end = _key(stop)
+            hits = [hit for hit in hits if (_key(hit) >= end if is_reverse else _key(hit) <= end)]
+        return hits, stop
+
+    def _uncommitted(self, low: bytes, high: bytes) -> tuple[list[bytes], range]:
+        """Return the range's entries that are not in the tree yet, and the offsets they cover."""
+        if self._tree is None:
+            return [], range(0)
+        index_newest([self._tree], self._reader, self._end)
+        if (view := self._tree.view()) is None:
+            return [], range(0)
+        found: list[bytes] = []
+        for _, entries in view.runs:
+            found += entries[bisect_left(entries, low) : bisect_left(entries, high)]
+        # Arrays may have far more entries than records, and then a scan is cheaper.
+        return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
+
+    def _is_duplicate(self, hits: list[Hit], number: int) -> bool:
+        """Return True if the search is known to meet the hit's record at another value."""
+        hit = hits[number]
+        if (first := self._firsts.get(hit.offset)) is not None:
+            return first != hit.value
+        return self._first_hits.rules_out(self._identity, hit)
+
+    async def _look_up(self, low: bytes, high: bytes, count: int) -> Found:
+        """Look the range up in the tree; without one that can be used, nothing is covered."""
+        opened = self._tree.tree if self._tree is not None else None
+        if opened is None:
+            return Found(0, [], None)
+        job = partial(
+            opened.find,
+            low,
+            high,
+            offsets=range(self.stream.log_start_offset, self._end),
+            count_max=count,
+            visits_max=VISITS_MAX,
+            is_reverse=self._terms.is_descending,
+        )
+        try:
+            found = await self._reader.run(job)
+        except BadIndex:
+            return Found(0, [], None)
+        return found if found.through else Found(0, [], None)
+
+    def _covered(self) -> int:
+        tree = self._tree
+        return tree.through if tree is not None and tree.tree is not None else 0
+
+    def _hurry_tree(self) -> None:
+        if self._tree is not None:
+            self._tree.is_hurried = True
+            self._hurry()
+
+    async def _catch_up(self) -> None:
+        """Wait until the tree lags by `TAIL_RECORDS_MAX` at most. Raises NotReady."""
+        waited_s = 0.0
+        while self._end - max(self._covered(), self.stream.log_start_offset) > TAIL_RECORDS_MAX:
+            if self._tree is None or waited_s >= TAIL_WAIT_S:
+                raise NotReady(
+                    "the index covers too little yet for an answer in order of value",
+                    covered=self._covered(),
+                    high_watermark=self._end,
+                )
+            self._hurry_tree()
+            await asyncio.sleep(TAIL_LOOK_S)
+            waited_s += TAIL_LOOK_S
+
+    async def _tail(self, start: int, low: bytes, high: bytes) -> list[Hit]:
+        """Return the hits among the records that the secondary index does not cover."""
+        hits: list[Hit] = []
+        at: int | None = start
+        while at is not None:
+            records, at = await self._read_matches(at, self._end)
+            for record in records:
+                value = self._firsts[record.offset]
+                if low <= entry(value, record.offset) < high:
+                    hits.append(Hit(value, record.offset))
+            if at is not None and self._left_bytes < -3 * SCAN_BYTES:
+                self._hurry_tree()
+                raise NotReady("the index covers too little yet for an answer in order of value")
+        return hits
+
+
+def _key(hit: Hit) -> bytes:
+    return entry(*hit)

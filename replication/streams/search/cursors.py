@@ -1,0 +1,84 @@
+"""Search cursors: opaque to clients, good on every node.
+
+A cursor has the secondary index's id, so that one of another definition is refused; a digest of the
+search; and the Raft index that its page showed, so that the next page sees no less. In a search by
+query the digest covers the ids of all its indexes.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+
+from cute_logger.storage.indexes.tree_entries import Hit
+from cute_logger.storage.numbers import Number
+
+from ...errors import BadSearch
+
+CHARS_MAX: Final = 2_048
+_VERSION: Final = 1
+_TEXT: Final = re.compile(rf"[A-Za-z0-9_-]{{1,{CHARS_MAX}}}", re.ASCII)
+_Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=511)]
+
+
+class Moment(msgspec.Struct, frozen=True, array_like=True):
+    """The bounds that the first page of a search by query fixes for all pages."""
+
+    start: Number
+    """Offset below which no record is wanted."""
+    high_watermark: Number
+    from_ms: Number
+    """Earliest timestamp wanted: `-10m` must not move from page to page."""
+    to_ms: Number
+    """Timestamp from which on no record is wanted."""
+
+
+class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+    version: int
+    stream_id: Number
+    index_id: Number
+    digest: bytes
+    applied_index: Number
+    offset: Number
+    """The next offset in a search by offset; the last one looked at in a search by value."""
+    value: _Value | None
+    """Encoded value of the last record looked at; None in a search by offset."""
+    moment: Moment | None = None
+
+    @property
+    def hit(self) -> Hit | None:
+        return None if self.value is None else Hit(self.value, self.offset)
+
+
+def pack_cursor(
+    stream_id: int,
+    index_id: int,
+    digest: bytes,
+    applied_index: int,
+    position: int | Hit,
+    moment: Moment | None = None,
+) -> str:
+    offset, value = position, None
+    if isinstance(position, Hit):
+        offset, value = position.offset, position.value
+    assert isinstance(offset, int)
+    cursor = Cursor(_VERSION, stream_id, index_id, digest, applied_index, offset, value, moment)
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode(cursor)).rstrip(b"=").decode()
+
+
+def unpack_cursor(text: str) -> Cursor:
+    """Decode a cursor. Raises BadSearch for anything that `pack_cursor` did not make."""
+    try:
+        if not _TEXT.fullmatch(text):
+            raise ValueError("other characters, or too long")
+        packed = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
+        cursor = msgspec.msgpack.decode(packed, type=Cursor)
+    except (msgspec.MsgspecError, ValueError, binascii.Error):
+        raise BadSearch("cursor: this is none of ours", field="cursor") from None
+    if cursor.version != _VERSION:
+        raise BadSearch("cursor: another version's", field="cursor")
+    return cursor

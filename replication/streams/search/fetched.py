@@ -1,0 +1,174 @@
+"""The records at the offsets that an index has found."""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final, TypeAlias
+
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch, repacked
+from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.kafka import UNREADABLE, decompressed_size
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.errors import CorruptBatch, DamagedBatch, OffsetOutOfRange
+
+from ...errors import OffsetTrimmed, unknown_stream
+from ...state.stream import Stream
+from .parts import MATCH_BYTES, Reader, size_of
+
+FETCH_BYTES: Final = 32 << 20
+"""Cost of looking up and checking the records of one page, in decompressed bytes, about at most."""
+STEP_BYTES: Final = 4 << 20
+"""Decompressed bytes passed over in one step, on the event loop or the streams thread."""
+ON_LOOP_BATCH_BYTES: Final = 1 << 20
+"""Size of the largest batch from which records are picked on the event loop."""
+ON_LOOP_ROWS: Final = 4_000
+"""Records of a batch picked on the event loop, at most: passing over this many takes 0.1 ms."""
+CACHE_BYTES: Final = 16 << 20
+"""Memory of the records that are kept for later searches."""
+_RECORD_BYTES: Final = 600
+"""Memory of a decoded record with a few headers, beside its bytes."""
+CHUNK: Final = 128
+"""Hits whose records are looked up together, so that a batch with many is decoded once."""
+
+Sized: TypeAlias = tuple[StoredRecord, int]
+"""A record and its `size_of`."""
+
+
+class RecordCache:
+    """Records that searches have found lately, of all streams.
+
+    An aggregate is loaded again and again, and each of its events lies in another batch: to find a
+    record in its batch costs ten times as much as all the rest.
+    """
+
+    def __init__(self) -> None:
+        self._young: dict[tuple[int, int], Sized] = {}
+        self._old: dict[tuple[int, int], Sized] = {}
+        self._young_bytes = 0
+        self._swaps = 0
+
+    def get(self, stream_id: int, offsets: Sequence[int], swaps: int) -> dict[int, Sized]:
+        """Return those of the records that are here; `swaps` is the `Reader`'s."""
+        if swaps != self._swaps:  # compaction has removed some
+            self._young, self._old, self._young_bytes, self._swaps = {}, {}, 0, swaps
+        young, old = self._young, self._old
+        found = {offset: each for offset in offsets if (each := young.get((stream_id, offset)))}
+        if len(found) < len(offsets):
+            aged = {
+                offset: each for offset in offsets if (each := old.pop((stream_id, offset), None))
+            }
+            self.keep(stream_id, aged, swaps)
+            found |= aged
+        return found
+
+    def keep(self, stream_id: int, records: Mapping[int, Sized | None], swaps: int) -> None:
+        """Keep records that were read since `get` was called with `swaps`."""
+        for offset, each in records.items() if swaps == self._swaps else ():
+            if each is None or each[1] > CACHE_BYTES >> 10 or (stream_id, offset) in self._young:
+                continue
+            if self._young_bytes >= CACHE_BYTES // 2:
+                self._young, self._old, self._young_bytes = {}, self._young, 0
+            self._young[stream_id, offset] = each
+            self._young_bytes += each[1] + _RECORD_BYTES
+
+
+class Fetched:
+    """The records of hits, about MATCH_BYTES at a time, each batch read once for all its hits."""
+
+    def __init__(self, stream: Stream, reader: Reader, cache: RecordCache) -> None:
+        self.records: dict[int, Sized | None] = {}
+        """The records last loaded, by offset; None for one that is gone."""
+        self._stream = stream
+        self._reader = reader
+        self._cache = cache
+        self._bytes_left = FETCH_BYTES
+        self._room = MATCH_BYTES
+        self._on_loop_bytes = 0
+        """Bytes of batches passed over since the search last left the event loop."""
+        # The indexer has decoded every hit's batch; only such an index has entries of placeholders.
+        self._is_decodable = not any(UNREADABLE in each.on for each in stream.indexes.values())
+
+    @property
+    def is_spent(self) -> bool:
+        """True once as much was read as one page may cost."""
+        return self._bytes_left <= 0
+
+    def charge(self, cost: int) -> None:
+        """Count other work on the loaded records against the page."""
+        self._bytes_left -= cost
+
+    async def load(self, offsets: Sequence[int]) -> None:
+        """Load the first offset's record and, as far as is cheap, those of the others."""
+        stream, reader, swaps = self._stream, self._reader, self._reader.swaps
+        ahead = offsets[:CHUNK]
+        self.records = {offset: None for offset in ahead if offset < stream.log_start_offset}
+        self.records = self._cache.get(stream.id, ahead, swaps) | self.records
+        missing = [offset for offset in ahead if offset not in self.records]
+        if not missing:
+            return
+        self._room, first = MATCH_BYTES, ahead[0]
+        self._pick(missing, self._from_memory)
+        if first not in self.records:
+            self._on_loop_bytes = 0
+            await reader.run(partial(self._pick, missing, self._from_file))
+        if first not in self.records:  # it is in no file yet, damaged, or trimmed just now
+            try:
+                batches = await reader.batches(stream, first, 1)
+            except OffsetTrimmed:
+                self.records[first] = None
+                return
+            if not batches:
+                raise unknown_stream(stream.name)
+            await reader.run(partial(self._take, batches[0], sorted(missing), first))
+        self._cache.keep(stream.id, self.records, swaps)
+
+    def load_from_file(self, offset: int) -> None:
+        """Load one record, on the streams thread; a failure is left to `load`."""
+        self._pick([offset], self._from_file)
+
+    def _pick(self, ahead: Sequence[int], read: Callable[[int], Batch | None]) -> None:
+        """Load records in this order, until enough are held or `read` lacks a batch."""
+        offsets, step_end = sorted(ahead), self._bytes_left - STEP_BYTES
+        for number, offset in enumerate(ahead):
+            if number and (self._room <= 0 or self._bytes_left <= step_end):
+                return
+            if offset not in self.records:
+                if (batch := read(offset)) is None:
+                    return
+                self._take(batch, offsets, offset)
+
+    def _take(self, batch: Batch, offsets: list[int], offset: int) -> None:
+        """Load the batch's records among the sorted `offsets`; it was read for `offset`."""
+        start = bisect_left(offsets, batch.base_offset)
+        wanted = offsets[start : bisect_left(offsets, batch.next_offset, start)]
+        for each in (offset, *wanted):
+            self.records[each] = None
+        try:
+            if batch.codec == CODEC_KAFKA:
+                self._bytes_left -= decompressed_size(batch.body, BODY_BYTES_MAX)
+            else:
+                batch = repacked(batch, batch.unpacked()) if batch.codec else batch
+                self._bytes_left -= batch.size
+            records = batch.records_at(wanted, is_decodable=self._is_decodable)
+        except CorruptBatch:
+            return  # its bytes are those that were appended: nobody can read records from them
+        for record in records:
+            size = size_of(record)
+            self.records[record.offset] = record, size
+            self._room -= size
+
+    def _from_memory(self, offset: int) -> Batch | None:
+        batch = next(iter(self._reader.at_hand(self._stream, offset, 1)), None)
+        if batch is None or batch.codec or batch.count > ON_LOOP_ROWS:
+            return None
+        self._on_loop_bytes += batch.size
+        is_cheap = batch.size <= ON_LOOP_BATCH_BYTES and self._on_loop_bytes <= STEP_BYTES
+        return batch if is_cheap else None
+
+    def _from_file(self, offset: int) -> Batch | None:
+        try:
+            return next(iter(self._reader.read_file(self._stream, offset)), None)
+        except (OffsetOutOfRange, DamagedBatch):
+            return None

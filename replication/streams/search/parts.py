@@ -1,0 +1,195 @@
+"""The parts of a search: its reader, what it wants, a page with room, the scan of batches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple, Protocol, TypeVar
+
+from cute_logger.storage.batches.batch import BATCH_HEADER_SIZE, Batch
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.errors import CorruptBatch
+from cute_logger.storage.indexes.values import Source
+
+from ...errors import Unreadable
+from ...state.stream import Stream
+from ..indexes.newest import STEP_BYTES
+from ..indexes.tree_content import TreeContent
+
+T = TypeVar("T")
+
+MATCH_BYTES: Final = 2 << 20
+"""Bytes of records held at a time: a compressed batch may unpack to a lot."""
+ON_LOOP_BYTES: Final = 64 << 10
+"""Bytes decoded on the event loop; more go to a worker thread."""
+VALUE_COST: Final = 16
+"""Cost of one extracted value. Work is measured in decompressed bytes, but an array element of two
+bytes takes far longer than its size suggests.
+"""
+JOB_COST: Final = 2 << 20
+"""Cost at which a job on the streams thread ends; one batch or record may exceed it."""
+
+
+class Wanted(Protocol):
+    """The records that a search is for."""
+
+    values_seen: int
+    """Number of values that `accepts` has extracted so far."""
+
+    @property
+    def sources(self) -> Collection[Source]:
+        """The distinct sources that `accepts` may extract values from."""
+
+    def accepts(self, record: StoredRecord) -> bool:
+        """Return whether the record matches."""
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return False if a batch with this uncompressed body certainly has no match."""
+
+
+class Reader(Protocol):
+    """The reads that a search awaits."""
+
+    async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return whole batches from `offset` on; none if the stream is gone. OffsetTrimmed."""
+
+    @property
+    def swaps(self) -> int:
+        """Number of times that compaction has replaced a file."""
+
+    def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
+        """Return what `batches` does, if it is in memory; else nothing."""
+
+    async def run(self, job: Callable[[], T]) -> T:
+        """Run `job` on the streams thread."""
+
+    async def run_apart(self, job: Callable[[], T]) -> T:
+        """Run a long `job` that touches no files, on a thread that no write waits for."""
+
+    async def run_together(self, job: Callable[[], T]) -> T:
+        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+
+    def read_file(self, stream: Stream, offset: int) -> list[Batch]:
+        """Return the batch that holds `offset`, if a file has it; on the streams thread.
+
+        Raises OffsetOutOfRange, DamagedBatch.
+        """
+
+
+@dataclass(slots=True)
+class FilterCounts:
+    """Segments that filters were asked about and ruled out, since the node started."""
+
+    looked_at: int = 0
+    skipped: int = 0
+
+
+class Part(NamedTuple):
+    """Some records, and the offset at which to go on; None at the end."""
+
+    records: list[StoredRecord]
+    offset: int | None
+
+
+@dataclass(slots=True)
+class Page:
+    """Room for the records of one page."""
+
+    limit: int
+    bytes_max: int
+    looks_ahead: bool = True
+    """True to look for one hit more than fits, which tells whether there is a next page."""
+    records: list[StoredRecord] = field(default_factory=list)
+    size: int = 0
+
+    @property
+    def room(self) -> int:
+        """Records that the page may still take."""
+        return self.limit - len(self.records)
+
+    @property
+    def is_full(self) -> bool:
+        return len(self.records) >= self.limit or (self.size >= self.bytes_max and self.size > 0)
+
+    def take(self, record: StoredRecord, size: int) -> bool:
+        """Add a record with its `size_of`; False if there is no room for it."""
+        if self.records and (len(self.records) >= self.limit or self.size + size > self.bytes_max):
+            return False
+        self.records.append(record)
+        self.size += size
+        return True
+
+
+def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
+    """Have the indexes cover the records below `end`, as far as that is cheap."""
+    for tree in trees:
+        if (newest := tree.newest) is not None and newest.end < end:
+            arrays = sum(each.source.is_array for each in trees)
+            bytes_max = 2 * STEP_BYTES // max(2, arrays)
+            newest.add_batches(reader.at_hand(tree.stream, newest.end, bytes_max), bytes_max)
+
+
+class Scanned(NamedTuple):
+    """The result of one job of a scan."""
+
+    records: list[StoredRecord]
+    reached: int
+    """Offset at which the scan continues: its next start, or its next end if it goes down."""
+    cost: int
+
+
+def matches(
+    batches: Iterable[Batch], offsets: range, wanted: Wanted, *, is_down: bool = False
+) -> Scanned:
+    """Return the matches at `offsets`, until they exceed MATCH_BYTES or the work JOB_COST.
+
+    With `is_down` the newest come first, as the batches have to. Raises Unreadable.
+    """
+    found: list[StoredRecord] = []
+    left, size, seen = MATCH_BYTES, 0, wanted.values_seen
+    seen_max = seen + JOB_COST // VALUE_COST
+
+    def result(reached: int) -> Scanned:
+        reached = min(max(reached, offsets.start), offsets.stop)
+        return Scanned(found, reached, size + VALUE_COST * (wanted.values_seen - seen))
+
+    for batch in batches:
+        if size >= JOB_COST:
+            return result(batch.next_offset if is_down else batch.base_offset)
+        size += BATCH_HEADER_SIZE
+        try:
+            body = batch.unpacked()
+            size += len(body)
+            if not wanted.may_be_in(bytes(body)):
+                continue
+            records = batch.records(body)
+        except CorruptBatch:
+            continue  # its bytes are those that were appended: nobody can read records from them
+        for record in reversed(records) if is_down else records:
+            if record.offset not in offsets:
+                continue
+            if is_match(wanted, record):
+                found.append(record)
+                left -= size_of(record)
+            if left < 0 or wanted.values_seen >= seen_max:
+                return result(record.offset if is_down else record.offset + 1)
+    return result(offsets.start if is_down else offsets.stop)
+
+
+def is_match(wanted: Wanted, record: StoredRecord) -> bool:
+    """Return whether the record matches. Raises Unreadable if that cannot be determined."""
+    try:
+        return wanted.accepts(record)
+    except Exception as error:
+        raise Unreadable(
+            f"cannot extract the indexed values of the record at offset {record.offset}:"
+            f" {type(error).__name__}",
+            offset=record.offset,
+        ) from error
+
+
+def size_of(record: StoredRecord) -> int:
+    size = len(record.key or b"") + len(record.value or b"")
+    for name, text in record.headers.items():
+        size += len(name) + len(text)
+    return size

@@ -1,0 +1,128 @@
+"""A query, parsed: which records it matches, and which index entries and filters lead to them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Sequence
+from typing import Final
+
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.leapfrog import Items
+from cute_logger.storage.indexes.values import TEXT, UNKNOWN, UNKNOWN_NEEDLE, Source, Value, encode
+
+from ..indexes.filter_content import FilterContent
+from ..indexes.tree_content import TreeContent
+from .parts import Reader, index_newest
+
+_NEEDLES_MAX: Final = 8
+"""Values of a term that are looked for in a batch's bytes; with more, decoding it is cheaper."""
+
+
+class Term:
+    """The records that have one of some values in one source."""
+
+    def __init__(
+        self,
+        source: Source,
+        values: Iterable[Value],
+        tree: TreeContent | None = None,
+        filters: FilterContent | None = None,
+    ) -> None:
+        self.source = source
+        self.values = frozenset(values)
+        self.tree = tree
+        self.filters = filters
+        self.points = sorted({encode(value) for value in self.values})
+        """The values, encoded as in a secondary index."""
+        self._needles = [source.needle(each.exact) for each in self.values if each.rank == TEXT]
+        if not len(self._needles) == len(self.values) <= _NEEDLES_MAX:
+            self._needles = [b""]
+        else:
+            self._needles += source.escapes
+
+    def include_unknown(self) -> None:
+        """Match the placeholders of undecodable records too."""
+        self.values |= {UNKNOWN}
+        self.points.append(encode(UNKNOWN))
+        self._needles.append(UNKNOWN_NEEDLE)
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return False if a batch with this uncompressed body certainly has no match."""
+        return any(map(body.__contains__, self._needles))
+
+
+class Query:
+    """Items joined by OR, each of terms joined by AND; an item without terms matches all."""
+
+    def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
+        """`times` are the timestamps that a record may have, in ms; None: any."""
+        # People write the common term first, a type before a tag; the rare one rules out more.
+        self._items = [item[::-1] for item in items]
+        self._times = times
+        self.values_seen = 0
+
+    @property
+    def sources(self) -> Collection[Source]:
+        """The distinct sources of the terms."""
+        return {id(term.source): term.source for item in self._items for term in item}.values()
+
+    def as_condition(self) -> Query:
+        """Make this query match every record that may match, also an undecodable one; return it."""
+        for item in self._items:
+            for term in item:
+                term.include_unknown()
+        return self
+
+    @property
+    def items(self) -> Sequence[Sequence[Term]]:
+        return self._items
+
+    def accepts(self, record: StoredRecord) -> bool:
+        """Return whether the record matches."""
+        if self._times is not None and record.timestamp not in self._times:
+            return False
+        found: dict[int, Collection[Value]] = {}
+        for item in self._items:
+            for term in item:
+                values = found.get(id(term.source))
+                if values is None:
+                    values = found[id(term.source)] = term.source.values(record)
+                    self.values_seen += len(values)
+                if term.values.isdisjoint(values):
+                    break
+            else:
+                return True
+        return False
+
+    def may_be_in(self, body: bytes) -> bool:
+        """Return False if a batch with this uncompressed body certainly has no match."""
+        for item in self._items:
+            for term in item:
+                if not term.may_be_in(body):
+                    break
+            else:
+                return True
+        return False
+
+    def indexed(self, reader: Reader, end: int) -> tuple[Items, int]:
+        """Return the terms that trees can answer now, and the offset below which they can.
+
+        Every match is among what these find. The offset is 0 if an item has no such term. The
+        indexes first take in the newest records below `end`.
+        """
+        used = {term.tree: None for item in self._items for term in item if term.tree is not None}
+        index_newest(used, reader, end)
+        items = []
+        for item in self._items:
+            trees = [(term.tree, term.points) for term in item if term.tree is not None]
+            # One that is still being built would hold back those that are ready.
+            trees = [each for each in trees if each[0].is_ready] or trees
+            terms = [(view, points) for tree, points in trees if (view := tree.view()) is not None]
+            if not terms:
+                return [], 0
+            items.append(terms)
+        return items, min(view.end for terms in items for view, _ in terms)
+
+    def filtered(self) -> Term | None:
+        """Return a term with Bloom filters that every match has to meet, if there is one."""
+        terms = self._items[0] if len(self._items) == 1 else ()
+        return next((term for term in terms if term.filters is not None), None)

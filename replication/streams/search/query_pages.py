@@ -1,0 +1,94 @@
+"""The pages of a search by query, which all show the stream as it was for the first one."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_digest
+
+from cute_logger.common.moments import END_MS
+from cute_logger.storage.batches.record import StoredRecord
+
+from ...errors import BadSearch
+from ...model.types import AskedItems
+from ...state.stream import Stream
+from .cursors import Moment, pack_cursor
+from .parts import Page
+from .searches import Searches, check_kept, checked_cursor, definition_of
+
+
+@dataclass(frozen=True, slots=True)
+class AskedQuery:
+    """A client's search by query."""
+
+    items: AskedItems
+    after: int | None = None
+    """Offset after which all matches are wanted; None: those that are kept."""
+    from_ms: int = 0
+    """Earliest timestamp wanted."""
+    to_ms: int = END_MS
+    """Timestamp from which on no record is wanted."""
+    is_descending: bool = False
+
+    @property
+    def indexes(self) -> list[str]:
+        """The names of the query's secondary indexes, sorted."""
+        return sorted({term.index for item in self.items for term in item if term.index})
+
+
+class QueryPage(NamedTuple):
+    """One page of a search by query."""
+
+    records: list[StoredRecord]
+    cursor: str | None
+    high_watermark: int
+    """The stream's high watermark when the first page was begun."""
+
+
+async def query_page(
+    searches: Searches,
+    stream: Stream,
+    asked: AskedQuery,
+    page: Page,
+    *,
+    cursor: str | None,
+    applied_index: int,
+    find_timestamp: Callable[[int], Awaitable[int]],
+) -> QueryPage:
+    """Fill `page` with the records that match; `find_timestamp` gives a time's first offset.
+
+    Raises UnknownIndex, UnknownStream, BadSearch; OffsetTrimmed if records after `asked.after` are
+    gone.
+    """
+    ids = [definition_of(stream, name).id for name in asked.indexes]
+    parts = (asked.items, ids, asked.after, asked.is_descending)
+    digest = xxh3_64_digest(msgspec.msgpack.encode(parts))
+    if cursor is None:
+        end, start = stream.next_offset, 0 if asked.after is None else asked.after + 1
+        if asked.after is not None:
+            check_kept(stream, start)
+        if asked.from_ms:
+            start = max(start, await find_timestamp(asked.from_ms))
+        moment = Moment(min(start, end), end, asked.from_ms, asked.to_ms)
+        at = end if asked.is_descending else moment.start
+    else:
+        known = checked_cursor(cursor, stream, 0, digest)
+        if known.moment is None or known.moment.high_watermark > stream.next_offset:
+            raise BadSearch("cursor: it belongs to another search", field="cursor")
+        moment, at = known.moment, min(known.offset, known.moment.high_watermark)
+    # Records carry their own timestamps, in any order: no offset ends a range of time.
+    to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
+    times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
+    search = searches.of(stream, searches.query(stream, asked.items, times), page)
+    if asked.is_descending:
+        start, position = moment.start, await search.down(moment.start, at)
+    else:
+        start, position = at, await search.up(at, moment.high_watermark)
+    if asked.after is not None:
+        check_kept(stream, start)  # a search passes over what is trimmed
+    if position is not None:
+        cursor = pack_cursor(stream.id, 0, digest, applied_index, position, moment)
+    return QueryPage(page.records, None if position is None else cursor, moment.high_watermark)

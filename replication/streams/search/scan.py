@@ -1,0 +1,155 @@
+"""The base of all searches: one page, filled from an index's hits and by a scan for matches.
+
+An index is a hint: every hit is looked up and checked against its record, so what is stale in it
+(trimmed, compacted away, cut) does no harm. What it does not cover yet is read; so an answer is
+right while it is being built, and newest records are never missing.
+
+A page ends with `limit` records, or when it has cost enough: it may then be short, even empty, and
+its cursor goes on from there. No cursor: nothing more. Everything awaits only what `Reader` offers,
+so a simulator can drive it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+from cute_logger.storage.batches.batch import Batch
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.values import DECODED_BYTES_MAX
+
+from ...errors import OffsetTrimmed, unknown_stream
+from ...state.stream import Stream
+from .fetched import CHUNK, Fetched, RecordCache
+from .parts import (
+    JOB_COST,
+    ON_LOOP_BYTES,
+    VALUE_COST,
+    Page,
+    Part,
+    Reader,
+    Wanted,
+    is_match,
+    matches,
+)
+
+T = TypeVar("T")
+
+SCAN_BYTES: Final = 8 << 20
+"""Cost of one page of a scan, about at most: decompressed bytes, and VALUE_COST for each value."""
+VISITS_MAX: Final = 20_000
+"""Index entries visited or sought for one page, about at most."""
+ROUNDS: Final = (1, 32, 1_024)
+"""Least number of hits in each look-up of one page. More follow only while hits turn out not to
+match: else a page of one record would end at the first of a million that were compacted away.
+"""
+PIECE_BYTES: Final = 256 << 10
+ON_LOOP_PARSED_BYTES: Final = 256 << 10
+"""Bytes that a search parses on the event loop before it lets other callbacks run. They count once
+for each source, and `_ARRAY_WEIGHT` times for an array.
+"""
+_ARRAY_WEIGHT: Final = 4
+
+
+class Scan:
+    """One page of one search on one stream."""
+
+    def __init__(
+        self, stream: Stream, wanted: Wanted, reader: Reader, cache: RecordCache, page: Page
+    ) -> None:
+        self.stream = stream
+        self.page = page
+        self._wanted = wanted
+        self._reader = reader
+        self._left_bytes = SCAN_BYTES
+        self._fetched = Fetched(stream, reader, cache)
+        self._misses = 0
+        """Hits whose record was gone or not wanted."""
+        self._is_match: dict[int, bool] = {}
+        """Whether the record matches, by offset: an array has many hits, but is parsed once."""
+        self._parsed_on_loop = 0
+
+    async def _take(
+        self, offsets: Sequence[int], is_duplicate: Callable[[int], bool] | None = None
+    ) -> int:
+        """Add the matching records of hits, unless `is_duplicate(number of the hit)`.
+
+        Returns the number of hits dealt with: fewer than all if the page has no more room.
+        """
+        page, fetched, verdicts = self.page, self._fetched, self._is_match
+        for number, offset in enumerate(offsets):
+            if verdicts.get(offset) is False or (is_duplicate and is_duplicate(number)):
+                continue
+            if offset not in fetched.records:
+                if page.is_full or fetched.is_spent:
+                    return number
+                await fetched.load(offsets[number : number + page.room + self._misses])
+            elif offset not in verdicts and fetched.is_spent:
+                return number
+            if offset not in verdicts:
+                await self._check(offsets[number : number + CHUNK])
+            found = fetched.records[offset]
+            if found is None or not verdicts[offset] or (is_duplicate and is_duplicate(number)):
+                self._misses += 1
+            elif not page.take(*found):
+                return number
+        return len(offsets)
+
+    async def _check(self, offsets: Sequence[int]) -> None:
+        """Check the first offset's record and, up to JOB_COST, the others that are loaded."""
+        wanted, verdicts, loaded = self._wanted, self._is_match, self._fetched.records
+        due = {each: loaded[each] for each in offsets if each in loaded and each not in verdicts}
+        seen = wanted.values_seen
+        seen_max = seen + JOB_COST // VALUE_COST
+
+        def job() -> None:
+            for offset, found in due.items():
+                verdicts[offset] = found is not None and is_match(wanted, found[0])
+                if wanted.values_seen >= seen_max:
+                    return
+
+        await self._parse(job, sum([found[1] for found in due.values() if found is not None]))
+        self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
+
+    async def _read_matches(self, start: int, end: int) -> Part:
+        """Return the matches among the next records from `start` on, and where to go on."""
+        if start >= end:
+            return Part([], None)
+        try:
+            batches = await self._read(start, PIECE_BYTES)
+        except OffsetTrimmed:
+            return Part([], max(start + 1, self.stream.log_start_offset))
+        offsets = range(start, min(end, batches[-1].next_offset))
+        records, reached = await self._matches(batches, offsets)
+        return Part(records, reached if reached < end else None)
+
+    async def _read(self, offset: int, bytes_max: int) -> Sequence[Batch]:
+        batches = await self._reader.batches(self.stream, offset, bytes_max)
+        if not batches:
+            raise unknown_stream(self.stream.name)
+        return batches
+
+    async def _matches(
+        self, batches: Sequence[Batch], offsets: range, *, is_down: bool = False
+    ) -> tuple[list[StoredRecord], int]:
+        size = sum(batch.size for batch in batches)
+        job = partial(matches, batches, offsets, self._wanted, is_down=is_down)
+        is_small = size <= ON_LOOP_BYTES and not any(batch.codec for batch in batches)
+        records, reached, cost = await (self._parse if is_small else self._run)(job, size)
+        self._left_bytes -= cost
+        return records, reached
+
+    async def _parse(self, job: Callable[[], T], size: int) -> T:
+        """Run a job that parses `size` bytes: on the event loop while that stays short."""
+        weights = (_ARRAY_WEIGHT if source.is_array else 1 for source in self._wanted.sources)
+        self._parsed_on_loop += size * sum(weights)
+        if self._parsed_on_loop <= ON_LOOP_PARSED_BYTES:
+            return job()
+        self._parsed_on_loop = 0
+        return await self._run(job, size)
+
+    async def _run(self, job: Callable[[], T], size: int) -> T:
+        """Run a job on a thread. A large array takes seconds: too long for the streams thread."""
+        is_long = size > DECODED_BYTES_MAX and any(each.is_array for each in self._wanted.sources)
+        return await (self._reader.run_apart if is_long else self._reader.run)(job)

@@ -1,0 +1,226 @@
+"""One page of a search by query, in order of offset; a key or one value is a query too.
+
+Upward the indexes' entries come first, then a scan of what they do not cover; downward it is the
+other way round. A scan passes over the segments that Bloom filters rule out.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+from cute_logger.storage.indexes.leapfrog import Items, Matched, find_matches
+from cute_logger.storage.indexes.value_tree import BadIndex
+
+from ...errors import OffsetTrimmed
+from ...state.stream import Stream
+from ..indexes.files import FilterName, IndexFiles
+from ..indexes.filter_content import filter_name
+from .downward import Descent
+from .fetched import RecordCache
+from .parts import FilterCounts, Page, Reader, size_of
+from .query import Query
+from .scan import PIECE_BYTES, ROUNDS, VISITS_MAX, Scan
+
+ON_LOOP_SEEKS: Final = 500
+"""Seeks among entries in memory that the event loop may have to make, about 5 µs each."""
+_FILTERS_A_JOB: Final = 8
+
+
+class Search(Scan):
+    """One page of a search in order of offset."""
+
+    def __init__(
+        self,
+        stream: Stream,
+        query: Query,
+        reader: Reader,
+        cache: RecordCache,
+        page: Page,
+        *,
+        files: IndexFiles,
+        counts: FilterCounts,
+    ) -> None:
+        super().__init__(stream, query, reader, cache, page)
+        self._query = query
+        self._files = files
+        self._counts = counts
+        self._filter_term = query.filtered()
+        self._maybe: set[int] = set()
+        """Base offsets of segments that no filter could rule out."""
+
+    async def up(self, start: int, end: int) -> int | None:
+        """Fill the page from `[start, end)`; return the next `start`, None if there is no more."""
+        start = max(start, self.stream.log_start_offset)
+        items, covered = self._query.indexed(self._reader, end)
+        if offsets := range(start, min(covered, end)):
+            rest, needs_scan = await self._by_index(items, offsets, is_reverse=False)
+            if rest and not needs_scan:
+                return rest.start
+            start = rest.start
+        return await self._scan_up(start, end)
+
+    async def down(self, start: int, end: int) -> int | None:
+        """Fill the page downward from `[start, end)`; return the next `end`, None at `start`."""
+        start = max(start, self.stream.log_start_offset)
+        items, covered = self._query.indexed(self._reader, end)
+        if end > covered:
+            if (top := await self._scan_down(max(covered, start), end)) is not None:
+                return top
+            end = covered
+        if start >= end:
+            return None
+        rest, needs_scan = await self._by_index(items, range(start, end), is_reverse=True)
+        if needs_scan:
+            return await self._scan_down(start, rest.stop)
+        return rest.stop if rest else None
+
+    # ---- index entries
+
+    async def _by_index(
+        self, items: Items, offsets: range, *, is_reverse: bool
+    ) -> tuple[range, bool]:
+        """Add the matches among `offsets`; return the offsets left, and True to scan them now."""
+        page = self.page
+        for least in ROUNDS:
+            count = max(least, page.room + page.looks_ahead)
+            matched = await self._look_up(items, offsets, count, is_reverse=is_reverse)
+            if matched is None:
+                return offsets, True
+            hits, offsets = matched
+            done = await self._take(hits)
+            if done < len(hits) and is_reverse:
+                return range(offsets.start, hits[done] + 1), False
+            if done < len(hits):
+                return range(hits[done], offsets.stop), False
+            if page.is_full or len(hits) < count or not offsets:
+                return offsets, False
+        # Entries of compacted records stay until the tree is rebuilt; their segments may be tiny.
+        return offsets, not page.records and self._fetched.records[hits[-1]] is None
+
+    async def _look_up(
+        self, items: Items, offsets: range, count: int, *, is_reverse: bool
+    ) -> Matched | None:
+        """Return the first `count` offsets whose entries match; None if a tree cannot be used."""
+        find = partial(
+            find_matches,
+            items,
+            offsets,
+            count_max=count,
+            seeks_max=VISITS_MAX,
+            is_reverse=is_reverse,
+        )
+        terms = [term for item in items for term in item]
+        is_in_memory = all(view.through <= offsets.start for view, _ in terms)
+        if is_in_memory and len(offsets) * sum(len(each) for _, each in terms) <= ON_LOOP_SEEKS:
+            return find()
+
+        def job() -> Matched:
+            matched = find()
+            if matched.offsets and count == 1:
+                # A second change of threads would cost more than the read.
+                self._fetched.load_from_file(matched.offsets[0])
+            return matched
+
+        try:
+            return await self._reader.run_together(job)
+        except BadIndex:
+            return None
+
+    # ---- scans
+
+    async def _scan_up(self, start: int, end: int) -> int | None:
+        at: int | None = start
+        while at is not None and at < end:
+            if self.page.is_full or self._left_bytes <= 0:
+                return at
+            records, at = await self._read_matches(await self.skip_up(at), end)
+            for record in records:
+                if not self.page.take(record, size_of(record)):
+                    return record.offset
+        return None
+
+    async def _scan_down(self, start: int, end: int) -> int | None:
+        """Scan from `end` down to `start`; return the next end, None at `start`."""
+        count = self.stream.next_offset - self.stream.log_start_offset
+        descent = Descent(self._read, end, self.stream.size_bytes / max(1, count))
+        while descent.at > start:
+            if self.page.is_full or self._left_bytes <= 0:
+                return descent.at
+            top, bottom = await self.skip_down(start, descent.at)
+            bottom, descent.at = max(bottom, start), top
+            try:
+                batches = await descent.next(bottom, PIECE_BYTES)
+            except OffsetTrimmed:
+                start = max(start + 1, self.stream.log_start_offset)
+                continue
+            offsets = range(max(bottom, descent.at), top)
+            records, descent.at = await self._matches(batches, offsets, is_down=True)
+            for record in records:
+                if not self.page.take(record, size_of(record)):
+                    return self.page.records[-1].offset
+        return None
+
+    # ---- filters
+
+    async def skip_up(self, start: int) -> int:
+        """Return the first offset from `start` on whose segment may hold a match."""
+        at = start
+        while (rows := self._filtered(at, is_down=False)) and rows[0][0] <= at:
+            skipped = await self._judge(rows)
+            if not skipped:
+                return at
+            at = rows[skipped - 1][1]
+            if skipped < len(rows):
+                return at
+        return at
+
+    async def skip_down(self, start: int, top: int) -> tuple[int, int]:
+        """Return end (at most `top`) and base offset of the next segment down that may match."""
+        while top > start and (rows := self._filtered(top, is_down=True)) and rows[0][1] >= top:
+            skipped = await self._judge(rows)
+            if not skipped:
+                return top, rows[0][0]
+            top = rows[skipped - 1][0]
+            if skipped < len(rows):
+                return top, rows[skipped][0]
+        if self._filter_term is None or top <= start:
+            return top, start
+        return top, self.stream.segments.base_of(top - 1)
+
+    def _filtered(self, at: int, *, is_down: bool) -> list[FilterName]:
+        """Return the filters of consecutive segments, from `at` up or down."""
+        content = self._filter_term.filters if self._filter_term is not None else None
+        if content is None or content.built is None:
+            return []
+        rows: list[FilterName] = []
+        sealed = self.stream.segments.sealed_from(at - 1 if is_down else at, is_down=is_down)
+        for row in sealed:
+            is_filtered = (name := filter_name(row)) in content.built
+            if not is_filtered or row.base_offset in self._maybe or len(rows) == _FILTERS_A_JOB:
+                break
+            rows.append(name)
+        return rows
+
+    async def _judge(self, rows: list[FilterName]) -> int:
+        """Return how many of the segments, from the first on, certainly have no match."""
+        assert self._filter_term is not None
+        content, points = self._filter_term.filters, self._filter_term.points
+        assert content is not None
+        ref = content.ref
+
+        def job() -> tuple[int, FilterName | None]:
+            for number, name in enumerate(rows):
+                found = self._files.filter_of(ref, name)
+                if found is None or any(point in found for point in points):
+                    return number, name if found is None else None
+            return len(rows), None
+
+        skipped, bad = await self._reader.run(job)
+        if bad is not None:
+            content.discard(bad)
+        if skipped < len(rows):
+            self._maybe.add(rows[skipped][0])
+        self._counts.skipped += skipped
+        self._counts.looked_at += min(len(rows), skipped + 1)
+        return skipped

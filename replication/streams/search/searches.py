@@ -1,0 +1,331 @@
+"""Searches and key look-ups on one node: the choice of secondary index, filters and cursor."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from functools import partial
+from typing import Final
+from weakref import WeakSet
+
+from cute_logger.storage.batches.record import StoredRecord
+from cute_logger.storage.indexes.leapfrog import Items, find_matches
+from cute_logger.storage.indexes.tree_entries import Hit
+from cute_logger.storage.indexes.value_tree import BadIndex
+from cute_logger.storage.indexes.values import Value, source_of, text
+
+from ...errors import BadSearch, NotReady, OffsetTrimmed, UnknownKey, unknown_index
+from ...model.types import AskedItems, AskedTerm
+from ...runtime import clock
+from ...runtime.mapped import MappedReads
+from ...state.index_definitions import BLOOM, BTREE, IndexDefinition
+from ...state.stream import Stream
+from ..indexes.files import KEY
+from ..indexes.filter_content import FilterContent
+from ..indexes.indexer import Indexer
+from ..indexes.tree_content import TreeContent, find_source
+from .by_value import FirstHits, ValueSearch
+from .cursors import Cursor, pack_cursor, unpack_cursor
+from .fetched import RecordCache
+from .parts import ON_LOOP_BYTES, FilterCounts, Page, Reader
+from .query import Query, Term
+from .search import Search
+from .terms import Asked, Terms, parsed
+
+logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
+
+WARN_FROM_RECORDS: Final = 1_000
+"""Records that a read by key may have to scan before the missing index is worth a warning."""
+NEWEST_S: Final = 10.0
+"""Time that a look-up of a key without a secondary index may take."""
+_MAPPED_SEEKS: Final = 16
+"""Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
+_NEEDLE_BATCHES: Final = 8
+"""Newest batches whose bytes a condition searches, rather than have the indexes decode them."""
+_KEYS: Final = source_of(KEY)
+_BTREE_KEY: Final = (BTREE, KEY)
+
+
+class Searches:
+    def __init__(self, indexer: Indexer, reader: Reader) -> None:
+        self.counts = FilterCounts()
+        self._indexer = indexer
+        self._reader = reader
+        self._cache = RecordCache()
+        self._first_hits = FirstHits()
+        self._mapped = MappedReads()
+        self._warned: WeakSet[Stream] = WeakSet()
+        """Streams of which the log has said that they lack an index on keys."""
+
+    async def search(
+        self,
+        stream: Stream,
+        index: str,
+        asked: Asked,
+        *,
+        limit: int,
+        bytes_max: int,
+        cursor: str | None,
+        applied_index: int,
+    ) -> tuple[list[StoredRecord], str | None]:
+        """Return one page of the records that `index` finds, and the cursor of the next.
+
+        Raises UnknownIndex, UnknownStream, BadSearch, NotReady.
+        """
+        definition = definition_of(stream, index)
+        terms = Terms(asked, find_source(definition.on))
+        if definition.kind == BLOOM and terms.eq is None:
+            raise BadSearch("eq: a bloom index finds nothing else", field="eq")
+        digest = asked.digest()
+        at = None if cursor is None else checked_cursor(cursor, stream, definition.id, digest)
+        page, end = Page(limit, bytes_max), stream.next_offset
+        position: int | Hit | None
+        if terms.eq is None:
+            tree, hurry = self._indexer.tree(stream, definition.id), self._indexer.hurry
+            by_value = ValueSearch(
+                stream,
+                terms,
+                self._reader,
+                self._cache,
+                page,
+                tree=tree,
+                hurry=hurry,
+                first_hits=self._first_hits,
+                identity=(definition.id, digest),
+            )
+            position = await by_value.after(at.hit if at is not None else None)
+        else:
+            search = self.of(stream, Query([[self._term(stream, definition, [terms.eq])]]), page)
+            if asked.is_descending:
+                position = await search.down(0, min(at.offset, end) if at is not None else end)
+            else:
+                position = await search.up(at.offset if at is not None else 0, end)
+        if position is None:
+            return page.records, None
+        next_cursor = pack_cursor(stream.id, definition.id, digest, applied_index, position)
+        return page.records, next_cursor
+
+    async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
+        """Return the newest record of the key, at or below offset `as_of`.
+
+        A tombstone counts as none: the answer must not depend on when compaction removes it. Raises
+        UnknownKey; OffsetTrimmed if everything up to `as_of` was; NotReady if a scan took too long:
+        filters are then being built that make the next one shorter.
+        """
+        if as_of is not None and as_of < stream.log_start_offset:
+            raise OffsetTrimmed(
+                f"offset {as_of} was trimmed",
+                log_start_offset=stream.log_start_offset,
+                high_watermark=stream.next_offset,
+            )
+        deadline = clock.now() + NEWEST_S
+        top: int | None = stream.next_offset
+        if as_of is not None:
+            top = min(stream.next_offset, as_of + 1)
+        self._warn_of_scan(stream, 0, stream.next_offset)
+        while top is not None:
+            search = self._for_key(stream, key)
+            top = await search.down(0, top)
+            if search.page.records:
+                return _kept(search.page.records[0])
+            if clock.now() > deadline:
+                raise NotReady("no record of the key yet; with a btree index on key it is found")
+        raise UnknownKey("no record has this key")
+
+    async def of_key(
+        self, stream: Stream, key: bytes, offsets: range, page: Page, *, is_descending: bool
+    ) -> int | None:
+        """Fill `page` with the key's records among `offsets`, and return where to go on.
+
+        Returns None, with an empty page, if there is no btree index on keys.
+        """
+        if self._key_tree(stream) is None:
+            self._warn_of_scan(stream, offsets.start, offsets.stop)
+            return None
+        search = self._for_key(stream, key, page)
+        at = await (search.down if is_descending else search.up)(offsets.start, offsets.stop)
+        if at is None:
+            return offsets.start if is_descending else offsets.stop
+        return at
+
+    async def skip_absent(self, stream: Stream, key: bytes, offset: int) -> int:
+        """Return the first offset from `offset` on that the key's filters do not rule out."""
+        if not stream.log_start_offset <= offset < stream.next_offset:
+            return offset
+        return await self._for_key(stream, key).skip_up(offset)
+
+    async def skip_absent_down(
+        self, stream: Stream, key: bytes, start: int, top: int
+    ) -> tuple[int, int]:
+        """Return `Search.skip_down` for the key: the next segment down that may have it."""
+        if not stream.log_start_offset <= start < top <= stream.next_offset:
+            return top, start
+        return await self._for_key(stream, key).skip_down(start, top)
+
+    async def first_match(self, stream: Stream, query: Query, offsets: range) -> int | None:
+        """Return the first of the offsets whose record matches; None if there is none.
+
+        Raises OffsetTrimmed if some of those records are gone.
+        """
+        at: int | None = self.skip_on_loop(stream, query, offsets)
+        while at is not None and at < offsets.stop:
+            search = self.of(stream, query, _one_record())
+            start, at = at, await search.up(at, offsets.stop)
+            if search.page.records:
+                return search.page.records[0].offset
+            check_kept(stream, start)  # a search passes over what is trimmed while it waits
+        return None
+
+    def skip_on_loop(self, stream: Stream, query: Query, offsets: range) -> int:
+        """Return the first of the offsets that a short look on the event loop does not rule out.
+
+        This is for conditions, which the leader alone judges: if its disk hangs just when a page is
+        missing, the others replace it, as they would have done anyway. Raises OffsetTrimmed.
+        """
+        check_kept(stream, offsets.start)
+        items, covered = query.indexed(self._reader, 0)
+        if self._bytes_rule_out(stream, query, range(max(covered, offsets.start), offsets.stop)):
+            at = self._seek(items, range(offsets.start, min(covered, offsets.stop)))
+            return at if at < covered else offsets.stop
+        items, covered = query.indexed(self._reader, offsets.stop)
+        return self._seek(items, range(offsets.start, min(covered, offsets.stop)))
+
+    def covered(self, query: Query) -> int:
+        """Return the offset below which btree indexes answer the query."""
+        return query.indexed(self._reader, 0)[1]
+
+    def _bytes_rule_out(self, stream: Stream, query: Query, offsets: range) -> bool:
+        """Return True if the offsets lie in a few batches in memory whose bytes rule them out."""
+        if not offsets:
+            return True
+        batches = self._reader.at_hand(stream, offsets.start, ON_LOOP_BYTES)
+        if not 0 < len(batches) <= _NEEDLE_BATCHES or batches[-1].next_offset < offsets.stop:
+            return False
+        return not any(
+            each.codec or each.size > ON_LOOP_BYTES or query.may_be_in(bytes(each.body))
+            for each in batches
+        )
+
+    def _seek(self, items: Items, offsets: range) -> int:
+        """Return the first of the offsets that a few seeks in the indexes do not rule out."""
+        if not offsets or sum(len(values) for item in items for _, values in item) > _MAPPED_SEEKS:
+            return offsets.start
+        find = partial(
+            find_matches, items, offsets, count_max=1, seeks_max=_MAPPED_SEEKS, waits=False
+        )
+        with suppress(BadIndex):
+            if (matched := self._mapped.attempt(find)) is not None:
+                return matched.offsets[0] if matched.offsets else matched.rest.start
+        return offsets.start
+
+    def of(self, stream: Stream, query: Query, page: Page) -> Search:
+        """Return a search that fills `page`."""
+        files = self._indexer.files
+        return Search(
+            stream, query, self._reader, self._cache, page, files=files, counts=self.counts
+        )
+
+    def query(
+        self, stream: Stream, items: AskedItems, times: range | None = None, *, start: int = 0
+    ) -> Query:
+        """Parse a query for the records from offset `start` on, by the stream's present indexes.
+
+        Raises UnknownIndex, BadSearch.
+        """
+        parsed_items = [[self._parsed(stream, term, start) for term in item] for item in items]
+        return Query(parsed_items, times)
+
+    def _parsed(self, stream: Stream, asked: AskedTerm, start: int) -> Term:
+        if asked.index is None:
+            self._warn_of_scan(stream, start, stream.next_offset)
+            return self._key_term(stream, [text(key) for key, _ in asked.values])
+        definition = definition_of(stream, asked.index)
+        source = find_source(definition.on)
+        return self._term(stream, definition, [parsed(*each, source) for each in asked.values])
+
+    def _term(self, stream: Stream, index: IndexDefinition, values: list[Value]) -> Term:
+        tree, filters = (
+            self._indexer.tree(stream, index.id),
+            self._indexer.filters(stream, index.id),
+        )
+        return Term(find_source(index.on), values, tree, filters)
+
+    # ---- keys
+
+    def _warn_of_scan(self, stream: Stream, start: int, end: int) -> None:
+        """Warn, once, if a key is looked for among many records that no index on keys covers."""
+        if end - max(start, stream.log_start_offset) < WARN_FROM_RECORDS or stream in self._warned:
+            return
+        if not any((each.kind, each.on) == _BTREE_KEY for each in stream.indexes.values()):
+            self._warned.add(stream)
+            remedy = f"cute index create {stream.name} by-key key"
+            logger.warning(
+                "a stream is read by key but has no btree index on keys, so it is scanned",
+                extra={"stream": stream.name, "remedy": remedy},
+            )
+
+    def _for_key(self, stream: Stream, key: bytes, page: Page | None = None) -> Search:
+        query = Query([[self._key_term(stream, [text(key)])]])
+        return self.of(stream, query, page or _one_record())
+
+    def _key_term(self, stream: Stream, keys: list[Value]) -> Term:
+        tree = self._key_tree(stream)
+        is_enough = tree is not None and tree.is_ready
+        return Term(_KEYS, keys, tree, None if is_enough else self._key_filters(stream))
+
+    def _key_tree(self, stream: Stream) -> TreeContent | None:
+        """Return the stream's btree index on key; of several, the one that covers most."""
+        ids = [each.id for each in stream.indexes.values() if (each.kind, each.on) == _BTREE_KEY]
+        trees = [tree for each in ids if (tree := self._indexer.tree(stream, each)) is not None]
+        return max(trees, key=lambda tree: -1 if tree.tree is None else tree.through, default=None)
+
+    def _key_filters(self, stream: Stream) -> FilterContent | None:
+        """Return a bloom index on key, else the key filters; one segment alone needs none."""
+        if len(stream.segments) < 2:
+            return None
+        for index in stream.indexes.values():
+            found = self._indexer.filters(stream, index.id)
+            if found is not None and index.on == KEY:
+                return found
+        return self._indexer.key_filters(stream)
+
+
+def definition_of(stream: Stream, index: str) -> IndexDefinition:
+    """Return a secondary index's definition. Raises UnknownIndex."""
+    definition = stream.indexes.get(index)
+    if definition is None:
+        raise unknown_index(stream.name, index)
+    return definition
+
+
+def _kept(record: StoredRecord) -> StoredRecord:
+    if record.value is None:
+        raise UnknownKey("the key was deleted", deleted_at=record.offset)
+    return record
+
+
+def _one_record() -> Page:
+    return Page(1, 1, looks_ahead=False)
+
+
+def check_kept(stream: Stream, offset: int) -> None:
+    """Raise OffsetTrimmed if records from `offset` on are gone, so that none can be ruled out."""
+    if offset < stream.log_start_offset:
+        raise OffsetTrimmed(
+            f"cannot check stream {stream.name} from offset {offset}: a trim or retention removed"
+            f" its records before offset {stream.log_start_offset}. To check only the remaining"
+            f" records, use {stream.log_start_offset - 1} or later as `after` or `since`; to check"
+            " all records, use a stream that is never trimmed",
+            log_start_offset=stream.log_start_offset,
+            high_watermark=stream.next_offset,
+        )
+
+
+def checked_cursor(text: str, stream: Stream, index_id: int, digest: bytes) -> Cursor:
+    """Decode a cursor. Raises BadSearch unless it belongs to this stream, index and search."""
+    cursor = unpack_cursor(text)
+    if cursor.stream_id != stream.id or cursor.index_id != index_id:
+        raise BadSearch("cursor: the index has been defined anew since", field="cursor")
+    if cursor.digest != digest:
+        raise BadSearch("cursor: it belongs to another search", field="cursor")
+    return cursor

@@ -1,0 +1,146 @@
+"""The terms of a search: a value, or a range of values, of a record's source."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+from xxhash import xxh3_64_digest
+
+from cute_logger.storage.indexes.values import (
+    FALSE,
+    NULL,
+    NUMBER,
+    TEXT,
+    TRUE,
+    Source,
+    TermType,
+    Value,
+    encode,
+    escaped,
+    is_cut,
+    parse_literal,
+    text,
+)
+
+from ...errors import BadSearch
+
+_TYPES: Final = {
+    NULL: "null",
+    FALSE: "boolean",
+    TRUE: "boolean",
+    NUMBER: "number",
+    TEXT: "text",
+}
+_LAST: Final = b"\xff" * 9
+"""A suffix that sorts after every offset."""
+
+
+@dataclass(frozen=True, slots=True)
+class Asked:
+    """A client's search: `eq`, or `prefix`, or a range by `ge`, `lt` or both."""
+
+    eq: bytes | None = None
+    ge: bytes | None = None
+    lt: bytes | None = None
+    prefix: bytes | None = None
+    is_descending: bool = False
+    type: TermType = "auto"
+    """Type of `eq`, `ge` and `lt`."""
+
+    def digest(self) -> bytes:
+        """Return the digest that tells a cursor of this search from those of others."""
+        type_ = () if self.type == "auto" else (self.type,)  # as older nodes have it
+        return xxh3_64_digest(
+            msgspec.msgpack.encode(
+                (self.eq, self.ge, self.lt, self.prefix, self.is_descending, *type_)
+            )
+        )
+
+
+class Terms:
+    """A client's search, parsed into values of a source."""
+
+    def __init__(self, asked: Asked, source: Source) -> None:
+        """Parse `asked`. Raises BadSearch."""
+        _check(asked)
+        self.is_descending = asked.is_descending
+        self.source = source
+        self._prefix = asked.prefix
+        self.eq, self._ge, self._lt = (
+            None if term is None else parsed(term, asked.type, source)
+            for term in (asked.eq, asked.ge, asked.lt)
+        )
+        bounds = [each for each in (self._ge, self._lt) if each is not None]
+        self._ranks = _ranks_like(bounds[0]) if len(bounds) == 1 else range(NULL, TEXT + 1)
+        """The ranks that a range covers: with one bound, those of that bound's type."""
+
+    def types(self) -> dict[str, str]:
+        """Return what each of `eq`, `ge` and `lt` was taken for."""
+        given = {"eq": self.eq, "ge": self._ge, "lt": self._lt}
+        return {name: _TYPES[value.rank] for name, value in given.items() if value is not None}
+
+    def span(self) -> tuple[bytes, bytes]:
+        """Return the range `[low, high)` of tree keys that a range or prefix may accept."""
+        assert self.eq is None
+        if self._prefix is not None:
+            low = bytes([TEXT]) + escaped(self._prefix)
+            return low, _behind(low)
+        low = encode(self._ge) if self._ge is not None else bytes([self._ranks.start])
+        if self._lt is None:
+            return low, bytes([self._ranks.stop])
+        high = encode(self._lt)
+        return low, high + _LAST if is_cut(self._lt) else high
+
+    def accepted(self, values: Iterable[Value]) -> Iterator[Value]:
+        """Yield those of a record's values that match."""
+        return (value for value in values if self._accept(value))
+
+    def _accept(self, value: Value) -> bool:
+        if self.eq is not None:
+            return value == self.eq
+        if self._prefix is not None:
+            return value.rank == TEXT and value.exact.startswith(self._prefix)
+        if value.rank not in self._ranks:
+            return False
+        return (self._ge is None or value >= self._ge) and (self._lt is None or value < self._lt)
+
+
+def parsed(term: bytes, type_: TermType, source: Source) -> Value:
+    """Return the value that a term means, in every search and condition. Raises BadSearch."""
+    if type_ == "auto":
+        return source.parse(term)
+    if type_ == "text":
+        return text(term)
+    value = parse_literal(term)
+    if value == text(term):
+        raise BadSearch(
+            "type: this term is no number, text, true, false or null in JSON", field="type"
+        )
+    if not source.is_json and value.rank != TEXT:
+        raise BadSearch("type: keys and headers are texts", field="type")
+    return value
+
+
+def _check(asked: Asked) -> None:
+    ranges = asked.ge is not None or asked.lt is not None
+    given = [asked.eq is not None, asked.prefix is not None, ranges]
+    if not any(given):
+        raise BadSearch("eq: this parameter is needed, or ge, lt or prefix", field="eq")
+    if sum(given) > 1:
+        field = "prefix" if asked.prefix is not None else "eq"
+        raise BadSearch(f"{field}: eq, prefix, and ge with lt exclude each other", field=field)
+
+
+def _ranks_like(value: Value) -> range:
+    """Return the ranks of the values that have the type of `value`."""
+    rank = value.rank
+    return range(FALSE, TRUE + 1) if rank in (FALSE, TRUE) else range(rank, rank + 1)
+
+
+def _behind(low: bytes) -> bytes:
+    """Return the smallest bytes above all that begin with `low`."""
+    kept = low.rstrip(b"\xff")
+    return kept[:-1] + bytes([kept[-1] + 1])

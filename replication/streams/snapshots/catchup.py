@@ -1,0 +1,219 @@
+"""Catch-up: fetches a snapshot from the leader when this node is too far behind for the log.
+
+A few pieces are asked for at a time, and no faster than the settings allow, so that the leader's
+other work and this connection's heartbeats come in between. Pieces fetched before an interruption
+are used again, whoever leads then: replicas are equal byte for byte. For the same reason a near
+node can send the segments in place of a far leader (`neighbours.py`).
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator
+from functools import partial
+from typing import Any, NamedTuple, TypeAlias
+
+from ...raft.messages import NO_SNAPSHOT, Message, SnapshotData, SnapshotOffer, SnapshotRead
+from ...runtime import clock
+from ...runtime.runtime import Jobs, WorkerThread
+from ...state.sections import BadCheckpoint, StreamRow, decode_section, log_states
+from ...transport.fetcher import PIECE_BYTES, Asked, DiskJob, Fetcher, GiveUp, Pause, Steps
+from ..disk.held import Held
+from ..disk.stream_files import StreamFiles
+from .neighbours import Neighbours
+from .staging import BadSnapshot, Piece, Staging, plan
+
+logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the released name
+
+PIECES_UNDER_WAY = 8
+UNSYNCED_BYTES_MAX = 1 << 20
+"""The longest write of any version, which is what a process may have left unsynced."""
+PACE_SLACK_S = 0.02
+"""Idle time that the pace makes up for, at most."""
+WAIT_S = 0.1
+"""Period at which a node that waits for a neighbour looks again."""
+
+
+class Ask(NamedTuple):
+    """A range of bytes to ask the leader for: of a segment or, without a stream, its checkpoint."""
+
+    stream_id: int | None
+    base_offset: int
+    position: int
+    length: int
+    generation: int = 0
+
+
+Write: TypeAlias = Callable[[int, bytes], None]
+"""Writes bytes at a position."""
+
+
+class Catchup:
+    def __init__(
+        self,
+        staging: Staging,
+        stream_files: StreamFiles,
+        jobs: Jobs,
+        send: Callable[[str, Message], object],
+        on_fetched: Callable[[], None],
+        bytes_per_s: int,
+        neighbours: Neighbours | None = None,
+        room_bytes: Callable[[], float] = lambda: float("inf"),
+    ) -> None:
+        """`on_fetched` is called when a snapshot is complete: the folder has to be reopened."""
+        self._room_bytes = room_bytes
+        self._staging = staging
+        self._stream_files = stream_files
+        self._jobs = jobs
+        self._on_fetched = on_fetched
+        self._fetcher = Fetcher(jobs, send)
+        self._offer: SnapshotOffer | None = None
+        self._leader = ""
+        self.bytes_per_s = bytes_per_s
+        self._next_ask_at = 0.0
+        self.fetched_bytes = 0
+        self._send = send
+        self._neighbours = neighbours
+        self._spares_leader = False
+        """True if the newest piece was not asked of the leader."""
+
+    @property
+    def index(self) -> int | None:
+        """Raft index of the snapshot being fetched; None if none is."""
+        return self._offer.index if self._offer is not None and self._fetcher.is_busy else None
+
+    def offered(self, leader: str, offer: SnapshotOffer) -> None:
+        """Begin to fetch the offered snapshot, or ask again; offers come with each heartbeat."""
+        known = self._offer
+        same = known is not None and (known.index, known.size) == (offer.index, offer.size)
+        if self._fetcher.is_busy and leader == self._leader and same:
+            self._go_on(offer)
+            return
+        logger.info("fetches a snapshot", extra={"leader": leader, "index": offer.index})
+        self._leader, self._offer = leader, offer
+        self._fetcher.begin(self._fetch(offer))
+
+    def _go_on(self, offer: SnapshotOffer) -> None:
+        """Deal with late answers, and keep the leader from releasing a snapshot that seems idle."""
+        if self._spares_leader:
+            self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))
+        if self._fetcher.awaited_peer == self._leader:
+            self._fetcher.ask_again()
+        else:
+            self._fetcher.stop_waiting(clock.now())
+
+    def cancel(self) -> None:
+        """Stop fetching: the leader's log can serve this node after all."""
+        self._fetcher.give_up()
+        self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
+
+    def arrived(self, peer: str, message: SnapshotData) -> None:
+        """Take a piece in. If the leader has none, its snapshot is gone: wait for an offer."""
+        if self._fetcher.answered(peer, message) and message.data is None and peer == self._leader:
+            self._fetcher.give_up()
+
+    def _fetch(self, offer: SnapshotOffer) -> Steps:
+        staging = self._staging
+        yield staging.begin
+        for path in (yield staging.doubtful):
+            yield partial(staging.settle, path, UNSYNCED_BYTES_MAX)
+        checkpoint = _asks(None, 0, 0, offer.size)
+        yield from self._receive((staging.write_checkpoint, ask) for ask in checkpoint)
+        pieces, held = yield from self._unless_bad(self._compare)
+        starts = yield lambda: [piece.start + staging.staged_bytes(piece) for piece in pieces]
+        yield from self._receive(
+            (partial(staging.write_piece, piece), ask)
+            for piece, start in zip(pieces, starts, strict=True)
+            for ask in _asks(piece.stream_id, piece.base_offset, start, piece.end, piece.generation)
+        )
+        # A piece that continues a segment is copied when it is installed.
+        yield from self._room_for(max((p.end - p.start for p in pieces if p.start), default=0))
+        yield from self._unless_bad(partial(staging.commit, pieces, held))
+        size = sum(piece.end - piece.start for piece in pieces)
+        logger.info("fetched a snapshot", extra={"index": offer.index, "segment_bytes": size})
+        self._on_fetched()
+
+    def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
+        """Ask for all ranges, a few at a time, and have them written in order."""
+        under_way: deque[tuple[Write, Ask, Asked]] = deque()
+        for write, ask in wanted:
+            if len(under_way) == PIECES_UNDER_WAY:
+                yield from self._written(*under_way.popleft())
+            while (source := self._source_of(ask)) is None:
+                yield Pause(clock.now() + WAIT_S)
+            if self._next_ask_at > clock.now():
+                yield Pause(self._next_ask_at)
+            under_way.append((write, ask, self._ask_for(ask, source)))
+        while under_way:
+            yield from self._written(*under_way.popleft())
+
+    def _room_for(self, size: int) -> Steps:
+        """Wait until the disk has room for `size` more bytes."""
+        if size > self._room_bytes():
+            logger.warning("a snapshot waits for disk space", extra={"needed_bytes": size})
+        while size > self._room_bytes():
+            yield Pause(clock.now() + WAIT_S)
+
+    def _source_of(self, ask: Ask) -> str | None:
+        """Return the node to ask; None while a neighbour fetches what this one needs too."""
+        assert self._offer is not None
+        source: str | None = self._leader
+        if self._neighbours is not None and ask.stream_id is not None:
+            source = self._neighbours.source(self._leader, self._offer.index)
+        self._spares_leader = source != self._leader
+        return source
+
+    def _written(self, write: Write, ask: Ask, asked: Asked) -> Steps:
+        answer = yield asked
+        if answer is not None and answer.data is not None and len(answer.data) == ask.length:
+            yield from self._room_for(ask.length)
+            yield partial(write, ask.position, answer.data)
+            self.fetched_bytes += ask.length
+        elif asked.peer != self._leader and self._neighbours is not None:
+            self._neighbours.failed(asked.peer)
+            yield from self._written(write, ask, self._ask_for(ask, self._leader))
+        else:
+            raise GiveUp
+
+    def _compare(self) -> tuple[list[Piece], dict[int, Held]]:
+        """Return the pieces to fetch, and this node's own logs, now durable. Raises BadSnapshot."""
+        sections = self._staging.checkpoint_sections()
+        try:
+            wanted = log_states(sections)
+        except BadCheckpoint as error:
+            raise BadSnapshot(str(error)) from error
+        rows = (row for row in map(decode_section, sections) if isinstance(row, StreamRow))
+        held = self._stream_files.held(wanted)
+        return plan(wanted, held, {row.id: row.chain for row in rows}), held
+
+    def _unless_bad(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
+        """Run a disk job; on BadSnapshot give up, so that the next offer begins anew."""
+
+        def judged() -> Any:
+            try:
+                return job()
+            except BadSnapshot as error:
+                return error
+
+        result = yield judged
+        if isinstance(result, BadSnapshot):
+            logger.error("a snapshot was bad", extra={"reason": str(result)})
+            self._neighbours = None  # one of them may be the cause
+            raise GiveUp
+        return result
+
+    def _ask_for(self, ask: Ask, source: str) -> Asked:
+        assert self._offer is not None
+        due = max(self._next_ask_at, clock.now() - PACE_SLACK_S)
+        self._next_ask_at = due + ask.length / self.bytes_per_s
+        index = self._offer.index if source == self._leader else NO_SNAPSHOT
+        return self._fetcher.ask(source, SnapshotRead, index, *ask)
+
+
+def _asks(
+    stream_id: int | None, base_offset: int, start: int, end: int, generation: int = 0
+) -> Iterator[Ask]:
+    for position in range(start, end, PIECE_BYTES):
+        length = min(PIECE_BYTES, end - position)
+        yield Ask(stream_id, base_offset, position, length, generation)

@@ -1,0 +1,95 @@
+"""The snapshot exchange: connects Raft's core with the sending and fetching of snapshots."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from cute_logger.storage.errors import DamagedBatch
+
+from ...raft.messages import SnapshotData, SnapshotRead
+from ...raft.progress import SnapshotMark
+from ..disk.work_context import WorkContext
+from .catchup import Catchup
+from .neighbours import Neighbours
+from .source import SegmentSource, SnapshotSource
+from .staging import Staging
+
+
+class SnapshotExchange:
+    def __init__(
+        self,
+        context: WorkContext,
+        neighbours: Neighbours,
+        *,
+        on_fetched: Callable[[], None],
+        on_damaged: Callable[[], None],
+        on_rotten: Callable[[int, DamagedBatch], None],
+        room_bytes: Callable[[], float],
+    ) -> None:
+        """`on_fetched`: a snapshot is complete, this node has to open its folder anew.
+
+        `on_damaged`: this node's own checkpoint cannot be read; another one is wanted.
+        `on_rotten`: bytes of a segment that another node asked for are damaged here.
+        `room_bytes`: how much a fetch may write to the disk now.
+        """
+        files, folder = context.files, context.folder
+        stream_files, jobs = context.stream_files, context.jobs
+        self._core = context.core
+        self._post = context.core.gate.post
+        self.segments = SegmentSource(files, folder, stream_files)
+        self._source = SnapshotSource(files, folder, self.segments, jobs, on_damaged, on_rotten)
+        self._catchup = Catchup(
+            Staging(files, folder),
+            stream_files,
+            jobs,
+            self._post,
+            on_fetched,
+            context.limits.catchup_bytes_per_s,
+            neighbours,
+            room_bytes,
+        )
+
+    def pace(self, bytes_per_s: int) -> None:
+        """Fetch no faster than that from now on."""
+        self._catchup.bytes_per_s = bytes_per_s
+
+    @property
+    def pinned_index(self) -> int | None:
+        """Raft index of the snapshot that others fetch from here; None if nobody does."""
+        return self._source.pinned.index if self._source.pinned is not None else None
+
+    @property
+    def fetching_index(self) -> int | None:
+        """Raft index of the snapshot being fetched; None if none is."""
+        return self._catchup.index
+
+    @property
+    def fetched_bytes(self) -> int:
+        """Bytes of snapshots that this node has fetched since it opened its folder."""
+        return self._catchup.fetched_bytes
+
+    def poll(self) -> None:
+        """Pin a snapshot for the core to offer, and act on an offer that it has received."""
+        core, source, catchup = self._core, self._source, self._catchup
+        if core.needs_snapshot:
+            core.needs_snapshot = False
+            source.want()
+        source.poll()
+        pinned = source.pinned
+        core.snapshot = None
+        if pinned is not None:
+            core.snapshot = SnapshotMark(pinned.index, pinned.term, pinned.size)
+        offered, core.offered = core.offered, None
+        if offered is not None:
+            catchup.offered(*offered)
+        if catchup.index is not None and core.commit_index() >= catchup.index:
+            catchup.cancel()
+
+    def on_read(self, peer: str, request: SnapshotRead) -> None:
+        def answer(data: bytes | None) -> None:
+            self._post(peer, SnapshotData(request.request, data))
+
+        self._source.serve(request, answer)
+
+    def on_data(self, peer: str, message: SnapshotData) -> None:
+        self._catchup.arrived(peer, message)

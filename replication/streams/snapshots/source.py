@@ -1,0 +1,193 @@
+"""The snapshot source: serves the newest checkpoint and its segments to a lagging follower.
+
+The checkpoint file is kept open while somebody fetches, so that a newer one may take its name, and
+the log keeps everything after it. Segments only grow; one that was trimmed meanwhile makes the
+follower begin again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the
+follower asks again. A damaged segment that compaction has replaced is not repaired: a new
+checkpoint names what is in its place.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import NamedTuple, TypeAlias
+
+from cute_logger.storage.errors import CorruptBatch, Damaged, DamagedBatch
+from cute_logger.storage.filesystem import File, FileSystem
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.folder.data_folder import DataFolder
+from cute_logger.storage.segments.names import SegmentName, store_path
+from cute_logger.storage.segments.store import Store
+
+from ...raft.messages import NO_SNAPSHOT, SnapshotRead
+from ...runtime import clock
+from ...runtime.runtime import Jobs, WorkerThread
+from ...state.sections import meta_of
+from ..disk.stream_files import StreamFiles
+
+logger = logging.getLogger("cute_logger.replication.snapshots.source")  # the released name
+
+IDLE_S = 30.0
+"""Time without a read after which a pinned snapshot is released."""
+PIECE_BYTES_MAX = 4 << 20
+_SCAN_BYTES = 1 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class Pinned:
+    """A checkpoint that is kept open for a follower to fetch."""
+
+    index: int
+    term: int
+    size: int
+    file: File
+
+
+class Rotten(NamedTuple):
+    """The answer for bytes that are damaged."""
+
+    stream_id: int
+    damage: DamagedBatch
+
+
+class Outdated(NamedTuple):
+    """The answer for a damaged segment that compaction replaced: only the checkpoint names it."""
+
+
+SegmentBytes: TypeAlias = bytes | Rotten | Outdated | None
+
+
+class SegmentSource:
+    """The bytes of segments, for snapshots and backups. Blocks, on the streams thread."""
+
+    def __init__(self, files: FileSystem, folder: DataFolder, stream_files: StreamFiles) -> None:
+        self._files = files
+        self._folder = folder
+        self._stream_files = stream_files
+
+    def read(self, stream_id: int, name: SegmentName, position: int, length: int) -> SegmentBytes:
+        """Return verified bytes of a segment; None if it is gone, or ends there."""
+        path = store_path(self._folder.stream_folder(stream_id), *name)
+        if not self._files.exists(path):
+            return None
+        try:
+            self._stream_files.check(stream_id, name, position, length)
+        except DamagedBatch as damage:
+            return Rotten(stream_id, damage)
+        is_current = (
+            self._stream_files.generation_at(stream_id, name.base_offset) == name.generation
+        )
+        if position == 0 and not is_current and not self._is_sound(path):
+            return Outdated()
+        with closing(self._files.open(path)) as segment:
+            return segment.read_at(position, length) or None
+
+    def _is_sound(self, path: str) -> bool:
+        """Return whether a whole segment reads well: nothing else checks a replaced one."""
+        store = Store.open(self._files, path, is_durable=True)
+        try:
+            for _ in store.scan(0, _SCAN_BYTES):
+                pass
+        except CorruptBatch:
+            return False
+        finally:
+            store.close()
+        return True
+
+
+class SnapshotSource:
+    def __init__(
+        self,
+        files: FileSystem,
+        folder: DataFolder,
+        segments: SegmentSource,
+        jobs: Jobs,
+        on_damaged: Callable[[], None],
+        on_rotten: Callable[[int, DamagedBatch], None],
+    ) -> None:
+        """`on_damaged` asks for a new checkpoint, `on_rotten` for the repair of a segment."""
+        self.pinned: Pinned | None = None
+        self._files = files
+        self._folder = folder
+        self._segments = segments
+        self._jobs = jobs
+        self._on_damaged = on_damaged
+        self._on_rotten = on_rotten
+        self._opening = False
+        self._read_at = 0.0
+
+    def want(self) -> None:
+        """Pin the newest checkpoint for a follower, unless one is pinned."""
+        if self.pinned is None and not self._opening:
+            self._opening = True
+            self._read_at = clock.now()
+            self._jobs.run(WorkerThread.STREAMS, self._open, self._opened)
+
+    def _open(self) -> Pinned | None:
+        path = checkpoint.path_in(self._folder.path)
+        if not self._files.exists(path):
+            return None
+        meta = meta_of(checkpoint.read(self._files, path))
+        file = self._files.open(path)
+        return Pinned(meta.applied_index, meta.applied_term, file.size(), file)
+
+    def _opened(self, done: Future[Pinned | None]) -> None:
+        self._opening = False
+        try:
+            self.pinned = done.result()
+        except Damaged as damage:
+            logger.error("the checkpoint is damaged", extra={"reason": str(damage)})
+            self._on_damaged()
+
+    def poll(self) -> None:
+        """Release the snapshot if nobody has read it for `IDLE_S`."""
+        if self.pinned is not None and clock.now() - self._read_at > IDLE_S:
+            self.release()
+
+    def release(self) -> None:
+        if self.pinned is not None:
+            file, self.pinned = self.pinned.file, None
+            self._jobs.run(WorkerThread.STREAMS, file.close)
+
+    def serve(self, request: SnapshotRead, answer: Callable[[bytes | None], None]) -> None:
+        """Answer with the bytes, or None if the snapshot is gone; damage gets no answer."""
+        if request.index == NO_SNAPSHOT and request.stream_id is not None:
+            job = partial(self._read_segment, request.stream_id, request)
+            self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, False))
+            return
+        pinned = self.pinned
+        if pinned is None or request.index != pinned.index:
+            answer(None)
+            return
+        self._read_at = clock.now()
+        job = partial(self._read, pinned.file, request)
+        self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, True))
+
+    def _read(self, file: File, request: SnapshotRead) -> SegmentBytes:
+        if request.stream_id is None:
+            return file.read_at(request.position, min(request.length, PIECE_BYTES_MAX))
+        return self._read_segment(request.stream_id, request)
+
+    def _read_segment(self, stream_id: int, request: SnapshotRead) -> SegmentBytes:
+        name = SegmentName(request.base_offset, request.generation)
+        length = min(request.length, PIECE_BYTES_MAX)
+        return self._segments.read(stream_id, name, request.position, length)
+
+    def _served(
+        self, answer: Callable[[bytes | None], None], is_pinned: bool, done: Future[SegmentBytes]
+    ) -> None:
+        data = done.result()
+        if isinstance(data, Outdated):
+            self._on_damaged()
+            data = None
+        if isinstance(data, Rotten):
+            self._on_rotten(data.stream_id, data.damage)
+            return
+        if data is None and is_pinned:
+            self.release()
+        answer(data)

@@ -1,0 +1,298 @@
+"""The two ends of a connection between nodes, on asyncio.
+
+A node speaks on the connections it dialled (`Outbound`) and listens on those the others dialled
+(`Inbound`). The first frame is a `Hello`; a node that is not welcome is told why (`Refusal`).
+Whatever does not decode closes its connection and nothing else.
+
+Bounds: a frame is checked against `FRAME_BYTES_MAX` before it is allocated, a stranger's against
+`HELLO_BYTES_MAX`; a connection whose send buffer passes `SEND_BUFFER_BYTES_MAX` is broken off
+(Raft's per-follower window keeps far below it); strangers have `HELLO_TIMEOUT_S` to introduce
+themselves, and if there are `strangers_max` the oldest one makes room for the next.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import ssl
+from typing import Protocol, cast
+
+from ...common.tls.certificates import reason_of
+from ...storage.folder.node_mark import Succession
+from ..config import Address
+from ..raft.messages import (
+    FRAME_BYTES_MAX,
+    FRAME_HEAD,
+    BadFrame,
+    Hello,
+    Message,
+    Refusal,
+    decode_message,
+    encode_frame,
+)
+
+logger = logging.getLogger("cute_logger.replication.peers.links")  # the released name
+
+SEND_BUFFER_BYTES_MAX = 96 << 20
+BUFFER_BYTES_MIN = 64 << 10
+BUFFER_BYTES_KEPT = 2 << 20
+"""Largest receive buffer that is kept; a larger frame's buffer is given back."""
+HELLO_BYTES_MAX = 4096
+"""Size of a stranger's first frame: it is kept in memory, and there may be many strangers."""
+REFUSAL_BYTES_MAX = 4096
+REFUSAL_LINGER_S = 0.25
+"""Time that a refused node has to read the reason before its connection is aborted."""
+TLS_BEGIN = b"\x16\x03"
+HELLO_TIMEOUT_S = 5.0
+KEEPALIVE = {"TCP_KEEPIDLE": 2, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
+"""TCP keepalive seconds and probes, which notice a dialler whose machine is gone."""
+SILENT_LINK_MS = 5_000
+"""Time for which sent data may stay unacknowledged before a link is dead (TCP_USER_TIMEOUT)."""
+
+
+class Inbox(Protocol):
+    """The receiver of messages and connection events: the engine."""
+
+    def introduced(self, peer: str, hello: Hello) -> None: ...
+    def receive(self, peer: str, message: Message) -> None: ...
+    def connected(self, peer: str) -> None: ...
+    def disconnected(self, peer: str) -> None: ...
+    def still_receiving(self, peer: str) -> None: ...
+
+
+class Hub(Protocol):
+    """The owner of all links, which decides who is welcome."""
+
+    addresses: dict[str, Address]
+    strangers: dict[Inbound, None]
+    """Connections that have sent no `Hello` yet, the oldest first."""
+    strangers_max: int
+    inbound: dict[str, Inbound]
+    outbound: dict[str, Outbound]
+
+    @property
+    def inbox(self) -> Inbox: ...
+
+    def hello(self, peer: str) -> Hello: ...
+    def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
+        """Return why the other end's certificate does not prove it is `node` (None: any node)."""
+
+    def introduced(self, link: Inbound, hello: Hello) -> None:
+        """Admit a stranger that has sent its `Hello`, or raise Refused."""
+
+    def lost(self, link: Outbound) -> None: ...
+    def refuse(self, peer: str, reason: str) -> None:
+        """Note that the node dialled is not `peer`."""
+
+    def was_refused(self, peer: str, refusal: Refusal) -> None: ...
+    def replaced(self, peer: str, succession: Succession) -> None:
+        """Note that `peer`, at its listed address, says that this cluster was replaced."""
+
+
+class Refused(Exception):
+    """The node at the other end of a connection is not welcome."""
+
+    def __init__(self, refusal: Refusal) -> None:
+        super().__init__(refusal.reason)
+        self.refusal = refusal
+
+
+class Inbound(asyncio.BufferedProtocol):
+    """A connection another node dialled: it only listens.
+
+    Its buffer is used again and again: memory that is new costs more than what is read into it.
+    """
+
+    def __init__(self, peers: Hub) -> None:
+        self.transport: asyncio.Transport
+        self._peers = peers
+        self.hello: Hello
+        """The dialler's first frame."""
+        self._peer: str | None = None
+        self._is_refused = False
+        self._buffer = bytearray(BUFFER_BYTES_MIN)
+        self._held = 0
+        """Bytes at the buffer's start that are not consumed yet."""
+        self._deadline: asyncio.TimerHandle | None = None
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        unproven = self._peers.why_unproven(self.transport, None)
+        if unproven is not None:
+            turn_away(self.transport, None, unproven)
+            return
+        strangers = self._peers.strangers
+        if len(strangers) >= self._peers.strangers_max:
+            oldest = next(iter(strangers))
+            del strangers[oldest]
+            oldest.transport.abort()
+        strangers[self] = None
+        _watch(self.transport)
+        loop = asyncio.get_running_loop()
+        self._deadline = loop.call_later(HELLO_TIMEOUT_S, self.transport.abort)
+
+    @property
+    def machine(self) -> str:
+        """The IP address at the other end."""
+        address = self.transport.get_extra_info("peername")
+        return str(address[0]) if address else ""
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._peers.strangers.pop(self, None)
+        if self._deadline is not None:
+            self._deadline.cancel()
+        if self._peer is not None and self._peers.inbound.get(self._peer) is self:
+            del self._peers.inbound[self._peer]
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        return memoryview(self._buffer)[self._held :]
+
+    def buffer_updated(self, nbytes: int) -> None:
+        if self._is_refused:
+            return
+        self._held += nbytes
+        try:
+            consumed = self._take_frames(memoryview(self._buffer)[: self._held])
+        except Refused as error:
+            self._refuse(error.refusal)
+            return
+        except BadFrame as error:
+            turn_away(self.transport, self._peer, str(error))
+            return
+        self._make_room(consumed)
+        if self._held and self._peer is not None:
+            self._peers.inbox.still_receiving(self._peer)
+
+    def _make_room(self, consumed: int) -> None:
+        """Move an incomplete frame to the buffer's start, or grow or shrink the buffer."""
+        rest = memoryview(self._buffer)[consumed : self._held]
+        self._held = len(rest)
+        if self._held == len(self._buffer):
+            self._buffer = bytearray(2 * self._held)
+            self._buffer[: self._held] = rest
+        elif not rest and len(self._buffer) > BUFFER_BYTES_KEPT:
+            self._buffer = bytearray(BUFFER_BYTES_MIN)
+        elif consumed:
+            memoryview(self._buffer)[: self._held] = rest  # they may overlap
+
+    def _refuse(self, refusal: Refusal) -> None:
+        self._is_refused = True
+        self._held = 0
+        self.transport.write(b"".join(encode_frame(refusal)))
+        loop = asyncio.get_running_loop()
+        loop.call_later(REFUSAL_LINGER_S, self.transport.abort)
+
+    def _take_frames(self, held: memoryview) -> int:
+        """Hand every complete frame on, and return the bytes consumed."""
+        position = 0
+        while len(held) - position >= FRAME_HEAD.size:
+            size, digest = FRAME_HEAD.unpack_from(held, position)
+            if self._peer is None and held[: len(TLS_BEGIN)] == TLS_BEGIN:
+                raise BadFrame("it speaks TLS, and this node has no certificate")
+            if size > (HELLO_BYTES_MAX if self._peer is None else FRAME_BYTES_MAX):
+                raise BadFrame(f"a frame of {size} bytes")
+            body = position + FRAME_HEAD.size
+            if len(held) < body + size:
+                break
+            with held[body : body + size] as frame:  # BufferError if a message still views it
+                message = decode_message(frame, digest)
+            self._take(message)
+            position = body + size
+        return position
+
+    def _take(self, message: Message) -> None:
+        peers = self._peers
+        if self._peer is None:
+            if not isinstance(message, Hello):
+                raise BadFrame("the first frame is not a hello")
+            self.hello = message
+            peers.introduced(self, message)
+            self._peer = message.node
+            if self._deadline is not None:
+                self._deadline.cancel()
+        elif peers.inbound.get(self._peer) is self:
+            peers.inbox.receive(self._peer, message)
+
+
+class Outbound(asyncio.Protocol):
+    """A connection this node dialled: it only speaks."""
+
+    def __init__(self, peers: Hub, peer: str, *, is_listed: bool = False) -> None:
+        """`is_listed`: the log or the settings give this address, not just a caller's `Hello`."""
+        self.peer = peer
+        self._is_listed = is_listed
+        self.transport: asyncio.Transport
+        self.was_refused = False
+        self._peers = peers
+        self._buffer = bytearray()
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast("asyncio.Transport", transport)
+        if self.peer in self._peers.outbound or self.peer not in self._peers.addresses:
+            self.transport.abort()
+            return
+        unproven = self._peers.why_unproven(self.transport, self.peer)
+        if unproven is not None:
+            self.was_refused = True
+            self._peers.refuse(self.peer, unproven)
+            self.transport.abort()
+            return
+        raw = self.transport.get_extra_info("socket")
+        if raw is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
+            raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, SILENT_LINK_MS)
+        self.send(self._peers.hello(self.peer))
+        self._peers.outbound[self.peer] = self
+        self._peers.inbox.connected(self.peer)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if isinstance(exc, ssl.SSLError):
+            self.was_refused = True
+            self._peers.was_refused(self.peer, Refusal(reason_of(exc), is_stranger=False))
+        self._peers.lost(self)
+
+    def data_received(self, data: bytes) -> None:
+        """Read a refusal, the only frame that can come back."""
+        self._buffer += data
+        if len(self._buffer) < FRAME_HEAD.size:
+            return
+        size, digest = FRAME_HEAD.unpack_from(self._buffer)
+        if size <= REFUSAL_BYTES_MAX and len(self._buffer) < FRAME_HEAD.size + size:
+            return
+        try:
+            if size > REFUSAL_BYTES_MAX:
+                raise BadFrame(f"a refusal of {size} bytes")
+            body = bytes(self._buffer[FRAME_HEAD.size : FRAME_HEAD.size + size])
+            message = decode_message(memoryview(body), digest)
+            if isinstance(message, Refusal):
+                self.was_refused = True
+                self._peers.was_refused(self.peer, message)
+                if message.succession is not None and self._is_listed:
+                    self._peers.replaced(self.peer, message.succession)
+        except BadFrame as error:
+            logger.warning("a bad answer", extra={"peer": self.peer, "reason": str(error)})
+        self.transport.abort()
+
+    def send(self, message: Message) -> None:
+        frame = b"".join(encode_frame(message))
+        if self.transport.get_write_buffer_size() + len(frame) > SEND_BUFFER_BYTES_MAX:
+            self.transport.abort()
+        else:
+            self.transport.write(frame)
+
+
+def turn_away(transport: asyncio.Transport, peer: str | None, reason: str) -> None:
+    address = transport.get_extra_info("peername")
+    logger.warning(
+        "refused a connection", extra={"peer": peer, "address": address, "reason": reason}
+    )
+    transport.abort()
+
+
+def _watch(transport: asyncio.Transport) -> None:
+    """Have the kernel notice when the machine at the other end is gone."""
+    raw = transport.get_extra_info("socket")
+    if raw is not None and hasattr(socket, "TCP_KEEPIDLE"):
+        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for name, value in KEEPALIVE.items():
+            raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)

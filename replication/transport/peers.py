@@ -1,0 +1,350 @@
+"""A node's peers: which nodes it dials, and which it admits.
+
+Every node dials every other one and speaks only on the connection it dialled; it listens on those
+the others dialled (`links.py`). Of two connections from one node the newest wins, but a second node
+under an id that is in use is turned away. The log says whom a node dials and hears (`follow`). A
+node that is turned away is told why, and tries again more slowly.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import ssl
+from collections import Counter
+from collections.abc import Callable, Coroutine
+from itertools import count
+from typing import Any
+
+from ...common.tls.certificates import Certificates, node_named_by, reason_of
+from ...common.tls.handshakes import Handshakes, Knocking, listen, stop_listening
+from ...common.tls.protocol import connect
+from ...storage.folder.node_mark import Succession
+from ..config import Address
+from ..levels import NEWEST_LEVEL, build_version
+from ..raft.fence import heed
+from ..raft.members import Members
+from ..raft.messages import PROTOCOL, Hello, Message, Refusal
+from ..runtime.descriptors import STRANGERS_MAX, descriptor_shares
+from .admission import OtherClusters, why_refused
+from .links import Inbound, Inbox, Outbound, Refused, turn_away
+
+logger = logging.getLogger("cute_logger.replication.peers.peers")  # the released name
+
+DIAL_TIMEOUT_S = 1.0
+REDIAL_S = (0.05, 0.25)
+REFUSED_REDIAL_S = (0.4, 0.8)
+STRANGER_S = 3.0
+"""Time for which this node counts as no member after a member has refused it as a stranger."""
+GUESTS_MAX = 16
+
+
+class Peers:
+    """This node's links to all others."""
+
+    def __init__(
+        self,
+        node_id: str,
+        listen: Address,
+        advertise: Address,
+        http_url: str | None,
+        certificates: Certificates | None = None,
+    ) -> None:
+        """Set up the links; without `certificates` they are plain, and ids are not proven."""
+        self.node_id = node_id
+        self.addresses: dict[str, Address] = {}
+        """Addresses of the other members and of guests (`_receive_guest`), by node id."""
+        self.hellos: dict[str, Hello] = {}
+        """Each peer's newest `Hello`, by node id."""
+        self._machines: dict[str, str] = {}
+        """The IP address that each of these came from."""
+        self.strangers_max = descriptor_shares().strangers
+        self.strangers: dict[Inbound, None] = {}
+        self.inbound: dict[str, Inbound] = {}
+        self.outbound: dict[str, Outbound] = {}
+        self._listen = listen
+        self._advertise = advertise
+        self._members: Members | None = None
+        self._turned_away: dict[str, str] = {}
+        """The reason last logged for each refused node."""
+        self.refused_by: dict[str, str] = {}
+        """The nodes that refuse this one, each with its reason."""
+        self.other_clusters = OtherClusters()
+        self._refusals: Counter[str] = Counter()
+        self._is_stranger_until = 0.0
+        self._http_url = http_url
+        self._certificates = certificates
+        self._handshakes: Handshakes | None = None
+        self._inbox: Inbox | None = None
+        self._server: asyncio.Server | None = None
+        self._dials: set[asyncio.Task[None]] = set()
+        self._closed = False
+
+    @property
+    def inbox(self) -> Inbox:
+        assert self._inbox is not None
+        return self._inbox
+
+    @property
+    def members(self) -> Members:
+        assert self._members is not None
+        return self._members
+
+    async def start(self, inbox: Inbox) -> None:
+        """Listen and dial. Raises OSError if the address cannot be bound."""
+        self._inbox = inbox
+        self._server = await listen(self._inbound(), *self._listen)
+        for peer in self.addresses:
+            self._dial_soon(peer, 0.0)
+
+    def _inbound(self) -> Callable[[], asyncio.BaseProtocol]:
+        """Return the protocol factory for connections that other nodes dial."""
+        certificates = self._certificates
+        if certificates is None:
+            return lambda: Inbound(self)
+
+        def refuse_clear(transport: asyncio.Transport, _: bytes) -> None:
+            turn_away(transport, None, "it speaks no TLS")
+
+        handshakes = self._handshakes = Handshakes(
+            lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
+        )
+        return lambda: Knocking(handshakes, Inbound(self))
+
+    def follow(self, members: Members) -> None:
+        """Speak with these members from now on, and nobody else. First called before `start`."""
+        if self._members is not None and self._members.disk_id != members.disk_id:
+            # This node has a new disk id: peers must get a new `Hello` before any other message.
+            for link in self.outbound.values():
+                link.transport.abort()
+        self._members = members
+        newest = members.newest.members
+        before = self.addresses
+        self.addresses = {each.id: each.address for each in newest if each.id != self.node_id}
+        for peer in before:
+            if self.addresses.get(peer) != before[peer]:
+                self._leave(peer)
+        for peer in self.addresses.keys() - before.keys() if self._inbox is not None else ():
+            self._dial_soon(peer, 0.0)
+
+    def _leave(self, peer: str) -> None:
+        """Abort the links to a peer that was removed or has moved."""
+        links = [self.outbound.get(peer), self.inbound.get(peer)]
+        for link in links:
+            if link is not None:
+                link.transport.abort()
+
+    def listen_for(self, inbox: Inbox) -> None:
+        """Report to `inbox` from now on, beginning with the open connections."""
+        self._inbox = inbox
+        for peer, link in self.inbound.items():
+            inbox.introduced(peer, link.hello)
+        for peer in self.outbound:
+            inbox.connected(peer)
+
+    async def close(self) -> None:
+        self._closed = True
+        if self._server is not None:
+            await stop_listening(self._server)
+        if self._handshakes is not None:
+            self._handshakes.close()
+        for task in self._dials:
+            task.cancel()
+        await asyncio.gather(*self._dials, return_exceptions=True)
+        links: list[Inbound | Outbound] = [*self.outbound.values(), *self.inbound.values()]
+        for link in [*links, *self.strangers]:
+            link.transport.abort()
+
+    def hello(self, peer: str) -> Hello:
+        return Hello(
+            PROTOCOL,
+            self.node_id,
+            self.members.cluster_id,
+            self._http_url,
+            self.members.disk_id,
+            self._advertise,
+            self.members.index,
+            peer,
+            NEWEST_LEVEL,
+            build_version(),
+            self.members.may_bootstrap,
+        )
+
+    def emit(self, peer: str, message: Message) -> None:
+        """Send, or drop if there is no connection: Raft sends again."""
+        link = self.outbound.get(peer)
+        if link is not None:
+            link.send(message)
+
+    def lost(self, link: Outbound) -> None:
+        """Tell Raft that `link` broke, and dial again."""
+        if self.outbound.get(link.peer) is link:
+            del self.outbound[link.peer]
+            self.inbox.disconnected(link.peer)
+        if not self._closed and link.peer in self.addresses:
+            pause_s = REFUSED_REDIAL_S if link.was_refused else REDIAL_S
+            self._dial_soon(link.peer, random.uniform(*pause_s))
+
+    def _dial_soon(self, peer: str, delay_s: float) -> None:
+        self._start(self._dial(peer, delay_s))
+
+    def _start(self, dial: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.get_running_loop().create_task(dial)
+        self._dials.add(task)
+        task.add_done_callback(self._dials.discard)
+
+    async def _dial(self, peer: str, delay_s: float) -> None:
+        for attempt in count():
+            await asyncio.sleep(delay_s)
+            if peer not in self.addresses or peer in self.outbound:
+                return
+            address = self._address_to_dial(peer, attempt)
+            with contextlib.suppress(OSError):
+                if address is not None:
+                    await self._connect(peer, address)
+                    return
+            delay_s = random.uniform(*REDIAL_S)
+
+    async def _dial_once(self, peer: str) -> None:
+        """Dial `peer` back at once: it is up. `_dial` may be pausing, or stuck on a dead host."""
+        address = self._address_to_dial(peer, 0)
+        with contextlib.suppress(OSError):
+            if address is not None:
+                await self._connect(peer, address)
+
+    async def _connect(self, peer: str, address: Address) -> None:
+        """Connect to `peer`; a second connection to it ends itself. Raises OSError."""
+        tls = self._certificates.current.to_nodes if self._certificates is not None else None
+        member = self.members.newest.get(peer)
+        is_listed = address in (member and member.address, self.members.initial_address(peer))
+        try:
+            async with asyncio.timeout(DIAL_TIMEOUT_S):
+                await connect(lambda: Outbound(self, peer, is_listed=is_listed), address, tls)
+        except ssl.SSLError as error:
+            self._note(peer, f"no TLS with {address[0]}:{address[1]}: {reason_of(error)}")
+            raise
+        except ValueError as error:
+            # This is no address, but the peer's next one may be.
+            raise OSError(f"{address} is no address") from error
+
+    def _address_to_dial(self, peer: str, attempt: int) -> Address | None:
+        """Return the address to dial: in turn the log's, the settings' and the peer's own.
+
+        If the log has this node itself elsewhere, the cluster has moved, or this is a copy of its
+        data, which must leave the original alone: then nobody is dialled where the log says.
+        """
+        me = self.members.newest.get(self.node_id)
+        is_here = me is None or me.address == self._advertise
+        hello = self.hellos.get(peer)
+        addresses = [
+            self.addresses[peer] if is_here else None,
+            self.members.initial_address(peer),
+            hello.raft if hello is not None else None,
+        ]
+        known = list(dict.fromkeys(address for address in addresses if address is not None))
+        return known[(self._refusals[peer] + attempt) % len(known)] if known else None
+
+    def why_unproven(self, transport: asyncio.Transport, node: str | None) -> str | None:
+        """Return why the other end's certificate does not prove it is `node` (None: any node)."""
+        if self._certificates is None:
+            return None
+        named = node_named_by(transport.get_extra_info("peercert"))
+        if named is not None and node in (None, named):
+            return None
+        return f"its certificate is for {named or 'no node'}"
+
+    def introduced(self, link: Inbound, hello: Hello) -> None:
+        """Admit a stranger that has sent its `Hello`, or raise Refused."""
+        unproven = self.why_unproven(link.transport, hello.node)
+        refusal = Refusal(unproven, is_stranger=False) if unproven is not None else None
+        refusal = refusal or why_refused(hello, self.members)
+        old = self.inbound.get(hello.node)
+        if refusal is None and self._is_taken(hello, old):
+            refusal = Refusal(f"another node {hello.node} is alive", is_stranger=False)
+        if refusal is None and self._is_elsewhere(hello, link.machine):
+            reason = "the same data is known at another address; if it moved: cute cluster add"
+            refusal = Refusal(reason, is_stranger=False)
+        if refusal is None and hello.node not in self.addresses:
+            refusal = self._receive_guest(hello)
+        if refusal is not None:
+            if unproven is None and old is None and hello.node != self.node_id:
+                self.other_clusters.note(hello, self.members)
+            self._note(hello.node, refusal.reason)
+            raise Refused(refusal)
+        self.other_clusters.forget(hello.node)
+        self._turned_away.pop(hello.node, None)
+        self.refused_by.pop(hello.node, None)
+        self.strangers.pop(link, None)
+        if self.hellos.get(hello.node, hello).raft != hello.raft:
+            self._leave(hello.node)
+        elif old is not None:
+            old.transport.abort()
+        self.inbound[hello.node] = link
+        self.hellos[hello.node], self._machines[hello.node] = hello, link.machine
+        if hello.node not in self.outbound and not self._closed:
+            self._start(self._dial_once(hello.node))
+        self.inbox.introduced(hello.node, hello)
+
+    def _is_taken(self, hello: Hello, old: Inbound | None) -> bool:
+        """Return whether another living node has this id."""
+        if hello.node == self.node_id:
+            return True
+        return old is not None and old.hello.disk_id != hello.disk_id
+
+    def _is_elsewhere(self, hello: Hello, machine: str) -> bool:
+        """Return whether a known disk speaks from an address that log and settings lack.
+
+        The node has moved, or this is a copy of its data; an operator has to say which: `cute
+        cluster add`. The same port of the same machine is the same address, by whatever name.
+        """
+        known = {self.addresses.get(hello.node), self.members.initial_address(hello.node)}
+        before = self.hellos.get(hello.node, hello)
+        if before.disk_id != hello.disk_id or hello.raft in {*known, before.raft}:
+            return False
+        return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
+
+    def _receive_guest(self, hello: Hello) -> Refusal | None:
+        """Admit a *guest*: a member by a list that this node lacks so far, see `why_refused`."""
+        if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
+            return Refusal("too many guests", is_stranger=False)
+        self.addresses[hello.node] = hello.raft
+        self._dial_soon(hello.node, 0.0)
+        return None
+
+    def refuse(self, peer: str, reason: str) -> None:
+        """Note that the node dialled is not `peer`, which may be at another address."""
+        self._refusals[peer] += 1
+        self._note(peer, reason)
+
+    def _note(self, node: str, reason: str) -> None:
+        """Log a refusal once, however often it is repeated."""
+        if self._turned_away.get(node) == reason:
+            return
+        if len(self._turned_away) >= STRANGERS_MAX:
+            self._turned_away.clear()
+        self._turned_away[node] = reason
+        logger.warning("refused a node", extra={"peer": node, "reason": reason})
+
+    def was_refused(self, peer: str, refusal: Refusal) -> None:
+        """Note that `peer` refuses this node."""
+        self._refusals[peer] += 1
+        if refusal.is_stranger:
+            now = asyncio.get_running_loop().time()
+            self._is_stranger_until = now + STRANGER_S
+        if self.refused_by.get(peer) != refusal.reason:
+            self.refused_by[peer] = refusal.reason
+            reason = {"peer": peer, "reason": refusal.reason}
+            logger.warning("another node refuses this one", extra=reason)
+
+    def replaced(self, peer: str, succession: Succession) -> None:
+        """Fence this node if `succession` ends its cluster; its peers dial again, and are told."""
+        if heed(self.members, peer, succession):
+            for link in self.inbound.values():
+                link.transport.abort()
+
+    @property
+    def is_stranger(self) -> bool:
+        """True if a member has lately refused this node as no member."""
+        return asyncio.get_running_loop().time() < self._is_stranger_until

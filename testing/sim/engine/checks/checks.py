@@ -1,0 +1,284 @@
+"""The invariants of a cluster, checked after every step of a simulation.
+
+- In a term there is at most one leader, and it has every entry that was committed in earlier terms.
+- A node's term never goes back behind one in which it has voted or acknowledged entries.
+- At one Raft index every node applies the same entry with the same results, also after a restart.
+- When an append is acknowledged, its entry would survive a power loss of all nodes on a majority.
+- A linearizable read shows all that was acknowledged before it began, a read with a token the
+  append that gave the token; nothing that a node has shown goes away again.
+- Groups, leases and transactions follow their rules in log order (`group_model.py`).
+- Time follows the majority's clocks, and no record is removed before its age (`ages.py`).
+- Every node knows when it has caught up with what was committed before it started.
+- No node meets a feature level or a command that its build does not know.
+- A node dies only of a fault injected into its disk, and then sends nothing more.
+
+`history.py` has the checks that are possible only at the end of a run.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import xxhash
+
+from cute_logger.replication.levels import FIRST_LEVEL
+from cute_logger.replication.model.types import Receipt, TransactionReceipt
+from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.journal import RaftJournal
+from cute_logger.replication.raft.members import Config
+from cute_logger.replication.state import sections as snapshot
+from cute_logger.replication.state.commands import (
+    AppendBatch,
+    Transact,
+    TrimStream,
+    decode_commands,
+)
+from cute_logger.replication.state.machine import StateMachine
+from cute_logger.replication.state.recent import Recent
+from cute_logger.storage.batches.batch import BODY_BYTES_MAX, Batch
+from cute_logger.storage.batches.codec import unpack
+from cute_logger.storage.errors import StorageError
+from cute_logger.storage.filesystem import Buffer
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.wal.wal import Wal
+
+from ..modes import DAMAGE
+from ..world.machine import DATA
+from ..world.node import SimNode
+from ..world.world import World
+from .ages import Ages
+from .group_model import GroupModel
+from .keyed_records import KeyedRecords
+from .order_model import OrderModel
+
+TAGS_AT_FIRST = 15
+"""The highest command tag of the first feature level."""
+
+
+@dataclass(frozen=True, slots=True)
+class Violation:
+    at: float
+    kind: str
+    text: str
+
+
+@dataclass(slots=True)
+class Seen:
+    """The progress that one process has shown so far."""
+
+    acked_before: int
+    """The newest Raft index acknowledged to any client before the process started."""
+    term: int = 0
+    applied_index: int = 0
+    synced: bool = False
+    was_leader: bool = False
+
+
+class Checks:
+    def __init__(self, world: World, nodes: Mapping[str, SimNode]) -> None:
+        self.violations: list[Violation] = []
+        self.acked_index = 0
+        """The newest Raft index of an acknowledged append."""
+        self.acked_ends: dict[str, int] = {}
+        """The offset after the newest acknowledged record, by stream."""
+        self.created: set[str] = set()
+        """The streams whose creation was acknowledged, and that nobody deletes."""
+        self.checked_durable = 0
+        self.reads = 0
+        self.leaders: dict[int, str] = {}
+        self.groups = GroupModel(self.violate)
+        self.ages = Ages(world, self.violate)
+        self._world = world
+        self._nodes = nodes
+        self._applied: list[tuple[int, bytes]] = []
+        """(term, digest of entry, level and results) of each Raft index applied, from 1."""
+        self._committed_by: list[int] = []
+        """The term by which each of these entries was committed, at the latest."""
+        self._bodies: dict[tuple[int, int], tuple[bytes, Buffer]] = {}
+        """The body of each batch as sent and decompressed, by stream id and first offset."""
+        self.keyed = KeyedRecords(self.violate)
+        self.order = OrderModel()
+        self._seen: dict[str, Seen] = {}
+        self.promised_terms: dict[str, int] = {}
+        self._configs: dict[int, Config] = {}
+
+    def violate(self, kind: str, text: str) -> None:
+        self.violations.append(Violation(self._world.scheduler.now, kind, text))
+        self._world.scheduler.is_over = True
+        self._world.trace.add(f"VIOLATION {kind}: {text}")
+
+    @property
+    def applied_max(self) -> int:
+        """The newest Raft index applied on any node."""
+        return len(self._applied)
+
+    def go_on_after(self, lost: Checks) -> None:
+        """Continue after a restore, which adds one entry to the data that these checks know.
+
+        `lost` are the checks of the lost cluster: they know what clients were given since the copy.
+        """
+        self._applied.append((0, b""))  # it is in the first checkpoint, and in no log
+        self._committed_by.append(0)
+        self.groups.go_on_after(lost.groups)
+
+    def stamped(self, leader: str, wall_ms: int) -> None:
+        self.ages.stamped(leader, wall_ms)
+
+    def started(self, node_id: str) -> None:
+        """Note a new process: it may know less than its predecessor, but nothing contrary."""
+        is_sound = DAMAGE.isdisjoint(self._world.mode.faults)
+        term = self.promised_terms.get(self._nodes[node_id].disk_id, 0) if is_sound else 0
+        self._seen[node_id] = Seen(self.acked_index, term)
+
+    def look(self, node_id: str, core: RaftCore) -> None:
+        """Check a node's term, role and applied index, after each of its steps."""
+        seen, term = self._seen[node_id], core.term()
+        if term < seen.term:
+            self.violate("term goes back", f"{node_id} from {seen.term} to {term}")
+        if core.is_leader and not (seen.was_leader and term == seen.term):
+            self._new_leader(node_id, core.journal, term)
+        seen.term, seen.was_leader = term, core.is_leader
+        applied = core.applied_index()
+        if applied < seen.applied_index:
+            self.violate("state goes back", f"{node_id} from {seen.applied_index} to {applied}")
+        seen.applied_index = applied
+        if core.synced and not seen.synced:
+            seen.synced = True
+            if applied < seen.acked_before:
+                text = f"{node_id} has applied {applied}, acknowledged was {seen.acked_before}"
+                self.violate("not caught up", text)
+
+    def _new_leader(self, node_id: str, journal: RaftJournal, term: int) -> None:
+        self._world.trace.add(f"{node_id} leads in term {term}")
+        other = self.leaders.setdefault(term, node_id)
+        if other != node_id:
+            self.violate("two leaders", f"{other} and {node_id} in term {term}")
+        for index in {self.applied_max, self.applied_max // 2, self.applied_max - 1}:
+            if index <= journal.base_index or self._committed_by[index - 1] >= term:
+                continue
+            known = self._applied[index - 1][0]
+            if index > journal.last_index or journal.term_at(index) != known:
+                text = f"{node_id} leads in term {term} without entry {index} of term {known}"
+                self.violate("incomplete leader", text)
+
+    def applied(
+        self,
+        node_id: str,
+        index: int,
+        term: int,
+        command: memoryview | None,
+        results: list[Any],
+        machine: StateMachine,
+    ) -> None:
+        """Check an applied entry against the first node's, or record it if this is the first."""
+        if machine.feature_level > self._nodes[node_id].level:
+            text = f"{node_id} applies {index} at level {machine.feature_level}"
+            self.violate("an older build is left behind", text)
+        self.groups.kafka.check_sides(node_id, machine)
+        links = [stream.links for stream in machine.streams.values() if stream.links]
+        sides = sorted(machine.held.side_ids()) if machine.sides else []
+        outcome = repr((machine.feature_level, results, links, sides)).encode()
+        digest = xxhash.xxh3_128_digest(bytes(command or b"") + outcome)
+        if index <= len(self._applied):
+            if self._applied[index - 1] != (term, digest):
+                text = f"{node_id} applies another entry {index} than before, of term {term}"
+                self.violate("states differ", text)
+            return
+        if index != len(self._applied) + 1:
+            self.violate("gap", f"{node_id} applies {index} after {len(self._applied)}")
+            return
+        self._applied.append((term, digest))
+        process = self._nodes[node_id].process
+        assert process is not None
+        self._committed_by.append(process.core.term())
+        if command is not None:
+            self._note(index, command, results, machine)
+
+    def settled(self, node_id: str, index: int, config: Config) -> None:
+        """Check that a committed list of members is the same on all nodes."""
+        if self._configs.setdefault(index, config) != config:
+            self.violate("members differ", f"{node_id} has another list at {index}")
+
+    def _note(
+        self, index: int, command: memoryview, results: list[Any], machine: StateMachine
+    ) -> None:
+        for sent, outcome in zip(decode_commands(command), results, strict=True):
+            result = self.groups.kafka.split(sent, outcome)
+            tag = int(sent.__struct_config__.tag or 0)
+            if machine.feature_level == FIRST_LEVEL and tag > TAGS_AT_FIRST:
+                self.violate("a command before its feature level", f"{sent!r} at {index}")
+            self.order.applied(sent, outcome)
+            item = self.groups.applied(index, sent, result)
+            if isinstance(item, AppendBatch):
+                self._note_body(item, result, machine)
+            elif isinstance(item, TrimStream) and isinstance(result, int):
+                self.ages.trimmed(item, result)
+            elif isinstance(item, Transact) and isinstance(result, TransactionReceipt):
+                for append, receipt in zip(item.appends, result.appends, strict=True):
+                    self._note_body(append, receipt, machine)
+
+    def _note_body(self, command: AppendBatch, result: Any, machine: StateMachine) -> None:
+        stream = machine.streams.get(command.stream)
+        if isinstance(result, Receipt) and not result.duplicate and stream is not None:
+            plain = unpack(command.codec, command.body, BODY_BYTES_MAX)
+            self._bodies[stream.id, result.first_offset] = command.body, plain
+            self.keyed.note(stream, command, result)
+            self.ages.appended(command, result)
+
+    def bodies_of(self, stream_id: int) -> Iterator[tuple[int, Buffer]]:
+        """Yield the first offset and the unpacked body of every batch that was ever applied."""
+        for (owner, first_offset), (_, plain) in self._bodies.items():
+            if owner == stream_id:
+                yield first_offset, plain
+
+    def check_batches(self, where: str, stream_id: int, batches: list[Batch]) -> None:
+        """Check that the batches read are the ones that were applied."""
+        if self.keyed.knows(stream_id):
+            self.keyed.check(where, stream_id, batches)
+            return
+        for batch in batches:
+            sent, _ = self._bodies.get((stream_id, batch.base_offset), (None, None))
+            if sent != bytes(batch.body):
+                text = f"{where}: stream {stream_id} at {batch.base_offset}"
+                self.violate("wrong bytes", text)
+
+    def acknowledged(self, receipt: Receipt) -> None:
+        """Note that a client got the receipt of an append."""
+        end = self.acked_ends.get(receipt.stream, 0)
+        self.acked_ends[receipt.stream] = max(end, receipt.last_offset + 1)
+        self.promised(receipt.index, receipt.term)
+
+    def promised(self, index: int, term: int) -> None:
+        """Note that a client was told an entry is committed; check a sample for durability."""
+        self.acked_index = max(self.acked_index, index)
+        is_drawn = self._world.rng.random() < self._world.mode.durability_share
+        if is_drawn and not self._world.is_set_back:  # one node votes alone after a restore
+            self._check_durable(index, term)
+
+    def _check_durable(self, index: int, term: int) -> None:
+        self.checked_durable += 1
+        holders = [node.id for node in self._nodes.values() if self._survives(node, index, term)]
+        if 2 * len(holders) <= len(self._nodes):
+            text = f"entry {index} of term {term} is on the disks of {holders}"
+            self.violate("acknowledged before it was durable", text)
+
+    def _survives(self, node: SimNode, index: int, term: int) -> bool:
+        """Tell whether the entry would survive a power loss now that kept nothing unsynced."""
+        disk = node.disk.synced_only(without="streams")
+        if not disk.exists(f"{DATA}/wal"):
+            return False
+        machine = StateMachine(Recent(0), 0)
+        try:
+            sections = checkpoint.load(disk, DATA)
+            if sections is not None:
+                snapshot.restore(sections, machine)
+            if index <= machine.applied_index:
+                return True
+            after, after_term = machine.applied_index, machine.applied_term
+            wal = Wal.open(f"{DATA}/wal", files=disk, after=after, after_term=after_term)
+        except (StorageError, OSError) as error:
+            self.violate("a power loss would be fatal", f"{node.id}: {error!r}")
+            return False
+        return index <= wal.last_index and wal.term_at(index) == term

@@ -1,0 +1,374 @@
+"""A reference model of groups, leases and transactions.
+
+The model is told of every entry once, in log order, with the state machine's answer. It has the
+rules in their plainest form and none of the machine's tables, and reports where the two disagree:
+
+- A commit under a lease counts until a newer lease is given for its group and stream; it never goes
+  back.
+- A commit without a lease counts unless somebody's lease has not expired.
+- A commit that names a stream id does not count in another stream of the same name.
+- A lease is given to one member at a time, under a number larger than all before it.
+- A transaction takes effect whole or not at all, each part judged after the earlier ones; and once
+  per idempotency key.
+- A producer's transaction is committed if it is open, and the producer has the newest epoch.
+- No new producer gets an id that another one had.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any
+
+from cute_logger.replication.errors import (
+    BeyondHighWatermark,
+    ConditionFailed,
+    IdempotencyConflict,
+    LeaseLost,
+    ProducerFenced,
+    RecordTooLarge,
+    Refused,
+    StreamReplaced,
+    TransactionEnded,
+    UnknownGroup,
+    UnknownStream,
+)
+from cute_logger.replication.model.types import LeasedJobs, Receipt, TransactionReceipt
+from cute_logger.replication.state.commands import (
+    AcquireLease,
+    AlterStream,
+    AppendBatch,
+    Command,
+    CommitOffset,
+    CreateStream,
+    DeleteGroup,
+    DeleteStream,
+    MarkTransaction,
+    OfferJobs,
+    RaiseLevel,
+    RegisterProducer,
+    ReleaseLease,
+    Tick,
+    Transact,
+    WorkJobs,
+)
+from cute_logger.replication.state.groups import GroupTable
+from cute_logger.replication.state.producers import TransactionState
+from cute_logger.replication.state.stream import RECORD_BYTES_MAX
+
+from .job_model import GROUP, STREAM, JobModel
+from .kafka_model import KafkaCommand, KafkaModel
+
+GroupCommand = CommitOffset | AcquireLease | ReleaseLease | OfferJobs | WorkJobs
+GroupAndStream = tuple[str, str]
+Verdict = type[Refused] | None
+"""The refusal that the rules demand; None for success."""
+
+
+@dataclass(frozen=True, slots=True)
+class Held:
+    """A group's committed offset and lease in one stream."""
+
+    offset: int | None = None
+    lease: int | None = None
+    member: str = ""
+    expires_at: int = 0
+
+
+_NOTHING = Held()
+
+
+class GroupModel:
+    def __init__(self, violate: Callable[[str, str], None]) -> None:
+        self.committed: set[tuple[int, str, str, int]] = set()
+        """Every commit that counted: Raft index, group, stream, offset."""
+        self.jobs = JobModel(violate)
+        self.kafka = KafkaModel(violate)
+        self._violate = violate
+        self._held: dict[GroupAndStream, Held] = {}
+        self._past: defaultdict[GroupAndStream, list[tuple[int, Held | None]]] = defaultdict(list)
+        """The history of each group and stream, as (Raft index, state)."""
+        self._ends: dict[str, int] = {}
+        """The next offset of each existing stream."""
+        self._ids: dict[str, str] = {}
+        """The id of each stream, as its creator was told."""
+        self._limits: dict[str, int] = {}
+        """The record size limit in bytes of each stream whose limit was altered."""
+        self._done: dict[str, tuple[int, bytes]] = {}
+        """The Raft index and digest of each transaction with an idempotency key."""
+        self._epochs: dict[int, int] = {}
+        """The newest epoch of each producer."""
+        self._transactions: dict[tuple[int, int], TransactionState] = {}
+        """The state of the newest transaction, by producer and epoch."""
+        self._lease = 0
+        self._producer = 0
+        """The newest lease number and producer id given out."""
+        self._time_ms = 0
+        self._told_ms: int | None = None
+        self._log_ms: int | None = None
+        """The time of the newest `Tick` in ms; None at feature level 1, which has none."""
+        self._index = 0
+
+    def go_on_after(self, lost: GroupModel) -> None:
+        """Continue after a restore: clients still hold the `lost` cluster's leases and ids."""
+        self._lease, self._producer = lost._lease, lost._producer
+        self.kafka.restored()
+        self._transactions = dict.fromkeys(self._transactions, TransactionState.OPEN)
+
+    def check_node(self, where: str, index: int, table: GroupTable) -> None:
+        """Check a node's groups against the model as of Raft index `index`."""
+        shown = {
+            (group, stream): (position.offset, position.lease and position.lease.id)
+            for group, stream, position in table.position_table.rows()
+        }
+        due = {
+            place: (held.offset, held.lease)
+            for place in self._past
+            if (held := self._at(place, index)) is not None
+        }
+        if shown != due:
+            self._violate("groups differ", f"{where} at {index}: {shown} instead of {due}")
+
+    def _at(self, place: GroupAndStream, index: int) -> Held | None:
+        past = self._past[place]
+        at = bisect_right(past, index, key=lambda each: each[0])
+        return past[at - 1][1] if at else None
+
+    def applied(self, index: int, command: Command, result: Any) -> Command:
+        """Judge a command's result; return the command, or the transaction that it stands for."""
+        self._index = index
+        if isinstance(command, KafkaCommand):
+            command = self.kafka.applied(command, result, self._log_ms or 0) or command
+        self._judge(command, result)
+        return command
+
+    def _judge(self, command: Command, result: Any) -> None:
+        if isinstance(command, Tick):
+            self._log_ms = max(command.timestamp, self._log_ms or 0)
+        elif isinstance(command, RaiseLevel):
+            self._log_ms = command.timestamp if self._log_ms is None else self._log_ms
+        elif isinstance(command, CreateStream | DeleteStream | AlterStream):
+            if not isinstance(result, Refused):
+                self._changed(command, result)
+        elif isinstance(command, AppendBatch):
+            self._appended(command, result)
+        elif isinstance(command, Transact):
+            self._transact(command, result)
+        elif isinstance(command, RegisterProducer) and isinstance(result, tuple):
+            self._registered(*result)
+        elif isinstance(command, MarkTransaction):
+            self._mark(command, result)
+        elif isinstance(command, DeleteGroup):
+            self._tick(command.timestamp)
+            self._delete(command, result)
+        elif isinstance(command, GroupCommand):
+            if command.stream not in self._ends:
+                self._expect(UnknownStream, result, "refused for no reason")
+                return
+            self._tick(command.timestamp)
+            self._one(command, result)
+
+    def _changed(self, command: CreateStream | DeleteStream | AlterStream, result: Any) -> None:
+        if isinstance(command, CreateStream):
+            self._ends.setdefault(command.name, 0)
+            self._ids[command.name] = result[0].id
+        elif isinstance(command, AlterStream):
+            self._limits[command.name] = int(command.changes["max.message.bytes"])
+        else:
+            del self._ends[command.name]
+            self._limits.pop(command.name, None)
+            for place in [place for place in self._held if place[1] == command.name]:
+                self._put(place, None)
+
+    def _one(self, command: GroupCommand, result: Any) -> None:
+        if isinstance(command, CommitOffset):
+            self._expect(self._of_commit(command, self._ends), result, _COMMITS)
+            if not isinstance(result, Refused):
+                self._commit(command)
+        elif isinstance(command, AcquireLease):
+            self._acquire(command, result)
+        elif isinstance(command, ReleaseLease):
+            self._release(command, result)
+        elif isinstance(command, OfferJobs):
+            self.jobs.offered(self._index, command, result, self._time_ms)
+            self._put((GROUP, STREAM), Held(self.jobs.offset))
+        else:
+            self.jobs.worked(self._index, command, result, self._time_ms)
+            self._put((GROUP, STREAM), Held(self.jobs.offset))
+
+    def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
+        """Report an answer that is not the `verdict`; `kind` names a missing or wrong refusal."""
+        given = type(result) if isinstance(result, Refused) else None
+        if given is not verdict:
+            kind = "refused for no reason" if given is not None and verdict is None else kind
+            due = verdict.__name__ if verdict is not None else "no refusal"
+            self._violate(kind, f"entry {self._index}: {result!r}, due is {due}")
+
+    def _tick(self, timestamp: int) -> None:
+        timestamp = timestamp if self._log_ms is None else self._log_ms
+        if self._told_ms is not None:
+            self._time_ms += max(0, timestamp - self._told_ms)
+        self._told_ms = timestamp
+
+    def _put(self, place: GroupAndStream, held: Held | None) -> None:
+        if held is None or held == _NOTHING:
+            self._held.pop(place, None)
+            held = None
+        else:
+            self._held[place] = held
+        self._past[place].append((self._index, held))
+
+    def _is_leased(self, held: Held) -> bool:
+        return held.lease is not None and held.expires_at > self._time_ms
+
+    def _of_commit(self, commit: CommitOffset, ends: dict[str, int]) -> Verdict:
+        held = self._held.get((commit.group, commit.stream), _NOTHING)
+        meant = commit.stream_id
+        if meant is not None and not self._ids[commit.stream].endswith(f"-{meant}"):
+            return StreamReplaced
+        if commit.lease is None and self._is_leased(held):
+            return LeaseLost
+        if commit.lease is not None and commit.lease != held.lease:
+            return LeaseLost
+        if commit.lease is not None and commit.offset < (held.offset or 0):
+            return ConditionFailed
+        is_beyond = commit.offset > ends[commit.stream] and not commit.may_be_ahead
+        return BeyondHighWatermark if is_beyond else None
+
+    def _commit(self, commit: CommitOffset) -> None:
+        place = (commit.group, commit.stream)
+        held = self._held.get(place, _NOTHING)
+        if commit.lease is None:
+            held = _NOTHING
+        self._put(place, replace(held, offset=commit.offset))
+        self.committed.add((self._index, *place, commit.offset))
+
+    def _acquire(self, command: AcquireLease, result: Any) -> None:
+        place = (command.group, command.stream)
+        held = self._held.get(place, _NOTHING)
+        is_others = self._is_leased(held) and held.member != command.member
+        self._expect(LeaseLost if is_others else None, result, "two holders of a lease")
+        if isinstance(result, Refused):
+            return
+        is_renewal = held.lease is not None and held.member == command.member
+        if is_renewal and result.lease != held.lease:
+            self._violate("a lease changes its number", f"entry {self._index}: {result}")
+        if not is_renewal and result.lease <= self._lease:
+            self._violate("an old lease is given again", f"entry {self._index}: {result}")
+        if result.offset != held.offset:
+            text = f"entry {self._index}: {result}, committed is {held.offset}"
+            self._violate("committed but lost", text)
+        self._lease = max(self._lease, result.lease)
+        ends_at = self._time_ms + command.ttl_ms
+        self._put(place, Held(held.offset, result.lease, command.member, ends_at))
+
+    def _release(self, command: ReleaseLease, result: Any) -> None:
+        place = (command.group, command.stream)
+        held = self._held.get(place, _NOTHING)
+        if held.lease is None:
+            self._expect(None, result, _COMMITS)
+            return
+        is_others = command.lease not in (None, held.lease)
+        is_others = is_others or command.member not in (None, held.member)
+        self._expect(LeaseLost if is_others else None, result, "a lease is taken away")
+        if not isinstance(result, Refused):
+            self._put(place, Held(held.offset))
+
+    def _delete(self, command: DeleteGroup, result: Any) -> None:
+        places = [place for place in self._held if place[0] == command.name]
+        verdict: Verdict = None if places else UnknownGroup
+        if any(self._is_leased(self._held[place]) for place in places):
+            verdict = LeaseLost
+        self._expect(verdict, result, "a lease is taken away")
+        if not isinstance(result, Refused):
+            for place in places:
+                self._put(place, None)
+
+    def _appended(self, command: AppendBatch, result: Any) -> None:
+        if isinstance(result, Receipt) and not result.duplicate:
+            if result.first_offset != self._ends[command.stream]:
+                self._violate("not where the stream ended", f"entry {self._index}: {result}")
+            self._ends[command.stream] = result.last_offset + 1
+            self.jobs.appended(command)
+
+    def _transact(self, command: Transact, result: Any) -> None:
+        known = self._done.get(command.key) if command.key is not None else None
+        if known is not None:
+            self._repeat(command, known, result)
+            return
+        self._tick(command.timestamp)
+        ends = dict(self._ends)
+        self._expect(self._of_transaction(command, ends), result, "part of a transaction")
+        if isinstance(result, TransactionReceipt):
+            if result.duplicate or result.index != self._index:
+                self._violate("no such transaction before", f"entry {self._index}: {result}")
+            for append, receipt in zip(command.appends, result.appends, strict=True):
+                self._appended(append, receipt)
+            for commit in command.commits:
+                self._commit(commit)
+            for part in command.jobs:
+                self.jobs.finish(LeasedJobs(part.lease, part.offsets))
+                self._put((GROUP, STREAM), Held(self.jobs.offset))
+            if command.key is not None:
+                self._done[command.key] = (self._index, command.digest)
+            if command.producer is not None:
+                self._transactions[command.producer] = TransactionState.COMMITTED
+
+    def _registered(self, producer: int, epoch: int) -> None:
+        if producer not in self._epochs and producer <= self._producer:
+            self._violate("an old producer is given again", f"entry {self._index}: {producer}")
+        self._epochs[producer] = epoch
+        self._producer = max(self._producer, producer)
+
+    def _mark(self, command: MarkTransaction, result: Any) -> None:
+        opens = command.is_open
+        state = TransactionState.OPEN if opens else TransactionState.ABORTED
+        never = TransactionState.OPEN if opens else TransactionState.COMMITTED
+        is_possible = self._transactions.get(command.producer) is not never
+        verdict = self._of_producer(command.producer, is_possible)
+        self._expect(verdict, result, "a transaction ends twice")
+        if result is None:
+            self._transactions[command.producer] = state
+
+    def _of_producer(self, producer: tuple[int, int], is_possible: bool) -> Verdict:
+        if self._epochs[producer[0]] != producer[1]:
+            return ProducerFenced
+        return None if is_possible else TransactionEnded
+
+    def _repeat(self, command: Transact, known: tuple[int, bytes], result: Any) -> None:
+        index, digest = known
+        self._expect(
+            None if command.digest == digest else IdempotencyConflict, result, "done twice"
+        )
+        if isinstance(result, TransactionReceipt) and (
+            not result.duplicate or result.index != index
+        ):
+            self._violate("done twice", f"entry {self._index}, first {index}: {result}")
+
+    def _of_transaction(self, command: Transact, ends: dict[str, int]) -> Verdict:
+        """Return the verdict on a transaction, advancing `ends` by its appends."""
+        if command.producer is not None:
+            is_open = self._transactions.get(command.producer) is TransactionState.OPEN
+            verdict = self._of_producer(command.producer, is_open)
+            if verdict is not None:
+                return verdict
+        for append in command.appends:
+            if append.stream not in ends:
+                return UnknownStream
+            if append.record_bytes_max > self._limits.get(append.stream, RECORD_BYTES_MAX):
+                return RecordTooLarge
+            if append.if_offset not in (None, ends[append.stream]):
+                return ConditionFailed
+            ends[append.stream] += append.count
+        for commit in command.commits:
+            verdict = self._of_commit(commit, ends) if commit.stream in ends else UnknownStream
+            if verdict is not None:
+                return verdict
+        if not all(self.jobs.has(part.lease, part.offsets) for part in command.jobs):
+            return LeaseLost
+        return None
+
+
+_COMMITS = "a commit that does not count"

@@ -1,0 +1,133 @@
+"""A reference model of Kafka's rosters and of transactions whose parts are held.
+
+Like `group_model.py`, which feeds it, it has the rules in their plainest form:
+
+- A member's commit counts only if the newest roster has the member and its generation.
+- A commit writes each batch and offset that was accepted since the last end, once and in order,
+  whether it was in memory or in a side stream.
+- No transaction is committed while a part is refused, after its timeout, or after a restore.
+- A node keeps a side stream until its own files have no link to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from cute_logger.replication.errors import StaleMember
+from cute_logger.replication.model.types import TransactionReceipt
+from cute_logger.replication.state.commands import (
+    AppendBatch,
+    Command,
+    CommitOffset,
+    EndTransaction,
+    HoldBatch,
+    HoldOffsets,
+    Part,
+    PutGroup,
+    RefuseParts,
+    Transact,
+)
+from cute_logger.replication.state.machine import StateMachine
+
+KafkaCommand = PutGroup | HoldBatch | HoldOffsets | RefuseParts | EndTransaction
+TRANSACTION_MS = 3_000
+"""The timeout with which the simulator's producers register."""
+
+
+@dataclass(slots=True)
+class Open:
+    ends_at: int
+    appends: dict[Part, AppendBatch] = field(default_factory=dict)
+    commits: list[CommitOffset] = field(default_factory=list)
+    refused: set[Part] = field(default_factory=set)
+
+
+def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
+    """Return a commit's receipt with one part for each batch: a side stream has one for all.
+
+    `sent` has each batch's stream and count. The result has no parts if the records differ.
+    """
+    places = {
+        name: [
+            (each, offset)
+            for each in result.appends
+            if each.stream == name
+            for offset in range(each.first_offset, each.last_offset + 1)
+        ]
+        for name in {each.stream for each in result.appends}
+    }
+    parts = []
+    for name, count in sent:
+        taken, places[name] = places.get(name, [])[:count], places.get(name, [])[count:]
+        if len(taken) == count:
+            whole, first = taken[0]
+            parts.append(replace(whole, first_offset=first, last_offset=taken[-1][1], count=count))
+    is_whole = len(parts) == len(sent) and not any(places.values())
+    return replace(result, appends=parts if is_whole else [])
+
+
+class KafkaModel:
+    def __init__(self, violate: Callable[[str, str], None]) -> None:
+        self._violate = violate
+        self._rosters: dict[str, tuple[int, set[str]]] = {}
+        """Generation and members by group."""
+        self._open: dict[tuple[int, int], Open] = {}
+
+    def restored(self) -> None:
+        self._rosters.clear()
+        self._open.clear()
+
+    def _is_stale(self, commit: CommitOffset) -> bool:
+        by, (generation, members) = commit.committer, self._rosters.get(commit.group, (0, set()))
+        return by is not None and (by.member not in members or by.generation != generation)
+
+    def check_sides(self, node_id: str, machine: StateMachine) -> None:
+        linked = {link.side for stream in machine.streams.values() for link in stream.links}
+        linked |= {run.side for _, run in machine.backlog.compactions if run.side}
+        if not linked <= machine.sides.keys():
+            self._violate("a link leads nowhere", f"{node_id} lacks one of the sides {linked}")
+
+    def split(self, command: Command, result: Any) -> Any:
+        """Return the result of a command that is to be `applied`; a commit's `by_batch`."""
+        if not isinstance(command, EndTransaction) or not isinstance(result, TransactionReceipt):
+            return result
+        held = self._open.get(command.producer, Open(0))
+        return by_batch(result, [(each.stream, each.count) for each in held.appends.values()])
+
+    def applied(self, command: KafkaCommand, result: Any, log_ms: int) -> Transact | None:
+        """Note a command; return the transaction that it wrote, if any."""
+        if isinstance(command, PutGroup):
+            self._rosters[command.name] = command.roster.generation, {*command.roster.members}
+        elif isinstance(command, EndTransaction):
+            return self._ended(command, result, log_ms)
+        elif isinstance(command, HoldOffsets) and isinstance(result, StaleMember | None):
+            is_stale = any(map(self._is_stale, command.commits))
+            if is_stale != (result is not None):
+                self._violate("a commit that does not count", f"{command}: {result!r}")
+        if result is None and not isinstance(command, PutGroup):
+            held = self._open.setdefault(command.producer, Open(log_ms + TRANSACTION_MS))
+            if isinstance(command, HoldBatch):
+                part = command.append.stream, command.sequence
+                held.appends[part] = command.append
+                held.refused.discard(part)
+            elif isinstance(command, HoldOffsets):
+                held.commits += command.commits
+            elif isinstance(command, RefuseParts):
+                held.refused.update(command.parts)
+        return None
+
+    def _ended(self, command: EndTransaction, result: Any, log_ms: int) -> Transact | None:
+        held = self._open.pop(command.producer, None)
+        if not isinstance(result, TransactionReceipt):
+            if command.commits and result is None and held is not None:
+                self._violate("committed but lost", f"{command}: {held}")
+            return None
+        if held is None or held.refused or held.ends_at <= log_ms:
+            self._violate("part of a transaction", f"{command} at {log_ms}: {held}")
+            return None
+        if (len(held.appends), len(held.commits)) != (len(result.appends), len(result.commits)):
+            self._violate("part of a transaction", f"{result} instead of {held}")
+            return None
+        return Transact([*held.appends.values()], held.commits, None, b"", command.timestamp)

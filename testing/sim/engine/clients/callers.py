@@ -1,0 +1,361 @@
+"""The base of clients that write, and the clients that append and manage streams.
+
+A request takes a moment to reach a node, and is lost when the node dies: the client then does not
+know its outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+import xxhash
+
+from cute_logger.replication.errors import (
+    ConditionFailed,
+    DiskFull,
+    NotLeader,
+    OutcomeUnknown,
+    OutOfOrderSequence,
+    ProducerExpired,
+    ProducerFenced,
+    RecordTooLarge,
+    Refused,
+    StreamExists,
+    UnknownStream,
+)
+from cute_logger.replication.model.types import Receipt
+from cute_logger.replication.state.commands import (
+    AppendBatch,
+    Command,
+    CreateStream,
+    DeleteStream,
+    RegisterProducer,
+    TrimStream,
+)
+from cute_logger.storage.batches.codec import CODEC_KAFKA, CODEC_NONE, pack
+from cute_logger.storage.batches.record import Record, encode_records
+
+from ..checks.ages import AGED_STREAM, RETENTION_S
+from ..checks.history import History, Operation, Outcome
+from ..cluster import Cluster
+from ..world.node import SimNode
+from ..world.scheduler import Step
+from .kafka_bodies import kafka_body, knows_kafka
+
+SHARED_STREAMS = ("a", "b", "c")
+OWN_STREAM = "d"
+"""The stream for conditional appends (`if_offset`), which few clients write."""
+KEYED_STREAM = "k"
+"""The stream that is compacted all the time; `keyed_appenders.py` writes it."""
+STREAMS = (*SHARED_STREAMS, OWN_STREAM)
+"""The streams that stay; the history checks their appends at the end."""
+PASSING_STREAMS = ("x", "y")
+"""Streams that are created, trimmed and deleted all the time."""
+CONFIG: dict[str, int | str | bool] = {"segment.bytes": 12 << 10}
+KEYED_CONFIG: dict[str, int | str | bool] = {
+    "segment.bytes": 3 << 10,
+    "cleanup.policy": "compact",
+    "min.cleanable.dirty.ratio": "0.2",
+    "delete.retention.ms": 1_500,
+    "max.compaction.lag.ms": 400,
+}
+TIMEOUT_S = 1.5
+PASSING_CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10, "retention.records": 12}
+CONFIGS: dict[str, dict[str, int | str | bool]] = {
+    AGED_STREAM: {"segment.bytes": 2 << 10, "retention.ms": int(RETENTION_S * 1000)},
+    KEYED_STREAM: KEYED_CONFIG,
+    PASSING_STREAMS[0]: PASSING_CONFIG,
+    PASSING_STREAMS[1]: {**KEYED_CONFIG, **PASSING_CONFIG, "cleanup.policy": "compact,delete"},
+}
+AGAIN_SHARE = 0.1
+"""The share of acknowledged appends that are sent again, as if the answer had been lost."""
+
+STALE = (OutOfOrderSequence, ProducerExpired, ProducerFenced)
+"""The refusals that make a producer register again after a restore."""
+
+Then = Callable[[Any], None]
+
+
+class Caller:
+    """A client that sends commands to the node that it takes for the leader."""
+
+    def __init__(self, world: Cluster, rng: Random) -> None:
+        self.world = world
+        self.rng = rng
+        self._guess = rng.choice(world.node_ids)
+
+    def delay(self) -> float:
+        return 0.0002 + self.rng.expovariate(1 / 0.0005)
+
+    def later(self, delay_s: float, step: Step) -> None:
+        self.world.scheduler.after(delay_s, step)
+
+    def call(self, make: Callable[[SimNode], Command], then: Then) -> None:
+        """Make one attempt; `then` gets a result, a refusal or OutcomeUnknown, exactly once."""
+        node = self.world.nodes[self._guess]
+        answered: list[bool] = []
+
+        def answer(outcome: Any) -> None:
+            if not answered:
+                answered.append(True)
+                self._learn(outcome)
+                then(outcome)
+
+        self.later(self.delay(), partial(self._arrive, node, node.life, make, answer))
+
+    def create(self, name: str, config: dict[str, int | str | bool], then: Step) -> None:
+        """Create a stream, trying again until that is acknowledged, and go on with `then`."""
+
+        def created(outcome: Any) -> None:
+            if isinstance(outcome, tuple):
+                then()
+            else:
+                self.later(0.1, partial(self.create, name, config, then))
+
+        self.call(lambda node: CreateStream(name, config, node.wall_ms()), created)
+
+    def _arrive(
+        self, node: SimNode, life: int, make: Callable[[SimNode], Command], answer: Then
+    ) -> None:
+        if not node.is_up or node.life != life:
+            answer(Refused("the connection was refused"))
+            return
+        unknown = OutcomeUnknown("no answer")
+        self.later(TIMEOUT_S, partial(answer, unknown))
+        node.enter(partial(self._submit, node, make, answer), life)
+
+    def _submit(self, node: SimNode, make: Callable[[SimNode], Command], answer: Then) -> None:
+        node.submit(make(node), answer)
+
+    def _learn(self, outcome: Any) -> None:
+        if isinstance(outcome, NotLeader):
+            self._guess = outcome.leader
+        elif isinstance(outcome, (Refused, OutcomeUnknown)):
+            self._guess = self.rng.choice(self.world.node_ids)
+
+
+class Appender(Caller):
+    """A client that appends batches, one after the other or a few at a time."""
+
+    def __init__(self, world: Cluster, rng: Random, history: History, number: int) -> None:
+        super().__init__(world, rng)
+        self._history = history
+        self._number = number
+        self._kind = ("key", "producer", "plain", "condition")[number % 4]
+        self._compresses = world.seed % 4 == 2
+        """True if retries use varying codecs, as nodes of other settings or versions would."""
+        self._producer: tuple[int, int] | None = None
+        self._is_kafka = self._kind == "producer" and world.seed % 2 == 1
+        """True if it sends Kafka batches with Kafka's sequences, once all nodes know them."""
+        self._sequences = dict.fromkeys(STREAMS, 0)
+
+    def begin(self) -> None:
+        if self._is_kafka and not knows_kafka(self.world.leader()):
+            self.later(0.1, self.begin)
+        elif self._kind == "producer" and self._producer is None:
+            self.call(self._register, self._registered)
+        else:
+            self._next()
+
+    def _register(self, node: SimNode) -> Command:
+        return RegisterProducer(f"p{self._number}", node.wall_ms())
+
+    def _registered(self, outcome: Any) -> None:
+        if isinstance(outcome, tuple):
+            self._producer = outcome
+            self._next()
+        else:
+            self.later(0.1, self.begin)
+
+    def _next(self) -> None:
+        """Append: now and then several batches at once, where their order does not matter."""
+        if self.world.is_healing:
+            return
+        burst = self.rng.choice((1, 1, 1, 6)) if self._kind in ("key", "plain") else 1
+        waiting = [burst]
+
+        def one_ended() -> None:
+            waiting[0] -= 1
+            if not waiting[0]:
+                self.later(self.rng.expovariate(1 / self.world.mode.think_s), self._next)
+
+        for _ in range(burst):
+            self._attempt(self._operation(), one_ended)
+
+    def _operation(self) -> Operation:
+        number = len(self._history.operations)
+        streams = (OWN_STREAM,) if self._kind == "condition" else SHARED_STREAMS
+        stream = self.rng.choice(streams)
+        size = self.rng.choice((10, 100, 100, 400, 3000))
+        count = self.rng.choice((1, 1, 2, 3))
+        filler = self.rng.randbytes(8) * (size // 8)
+        values = [b"%d.%d %b" % (number, each, filler) for each in range(count)]
+        records = [Record(value) for value in values]
+        body = kafka_body(records) if self._is_kafka else encode_records(records)
+        operation = Operation(number, stream, values, body, self.world.scheduler.now)
+        if self._kind == "key" or (self._kind == "condition" and self.rng.random() < 0.5):
+            operation.key = f"key {number}"
+        if self._kind == "producer":
+            assert self._producer is not None
+            operation.producer = (*self._producer, self._sequences[stream])
+            self._sequences[stream] += count if self._is_kafka else 1
+        if self._kind == "condition":
+            operation.if_offset = self.world.checks.acked_ends.get(stream, 0)
+        self._history.operations.append(operation)
+        return operation
+
+    def _attempt(self, operation: Operation, then: Callable[[], None]) -> None:
+        operation.attempts += 1
+        self.call(partial(self._command, operation), partial(self._ended, operation, then))
+
+    def _command(self, operation: Operation, node: SimNode) -> Command:
+        if self._is_kafka:
+            return batch_of(operation, node.wall_ms(), CODEC_KAFKA)
+        wanted = (operation.number + operation.attempts) % 3 if self._compresses else CODEC_NONE
+        return batch_of(operation, node.wall_ms(), *pack(wanted, operation.body))
+
+    def _ended(self, operation: Operation, then: Callable[[], None], outcome: Any) -> None:
+        if operation.outcome == Outcome.ACKED and isinstance(outcome, DiskFull | RecordTooLarge):
+            text = f"append {operation.number}: {outcome!r}"
+            self.world.checks.violate("a repeat was refused", text)
+        if isinstance(outcome, Receipt):
+            self._acked(operation, outcome)
+            if operation.is_repeatable and self.rng.random() < AGAIN_SHARE:
+                self.later(self.rng.uniform(0.0, 1.0), partial(self._attempt, operation, then))
+                return
+        elif isinstance(outcome, OutcomeUnknown) and not operation.is_repeatable:
+            self._end(operation, Outcome.UNKNOWN)
+        elif self.world.is_set_back and isinstance(outcome, STALE):
+            self._end(operation, Outcome.REFUSED)
+            self._producer, self._sequences = None, dict.fromkeys(STREAMS, 0)
+            self.begin()
+            return
+        elif self._is_final(outcome):
+            is_repeat = operation.outcome == Outcome.ACKED
+            if is_repeat or not isinstance(outcome, ConditionFailed):
+                text = f"append {operation.number}: {outcome!r}"
+                self.world.checks.violate("refused for no reason", text)
+            self._end(operation, Outcome.REFUSED)
+        else:
+            self.later(self.rng.uniform(0.01, 0.1), partial(self._attempt, operation, then))
+            return
+        then()
+
+    def _acked(self, operation: Operation, receipt: Receipt) -> None:
+        first, operation.receipt = operation.receipt or receipt, receipt
+        if (first.first_offset, first.index) != (receipt.first_offset, receipt.index):
+            text = f"append {operation.number}: {first}, then {receipt}"
+            self.world.checks.violate("another receipt for a repeat", text)
+        if operation.outcome == Outcome.PENDING:
+            self._end(operation, Outcome.ACKED)
+        self.world.checks.acknowledged(receipt)
+
+    def _end(self, operation: Operation, outcome: Outcome) -> None:
+        operation.outcome = outcome
+        operation.ended_at = self.world.scheduler.now
+        self.world.trace.add(f"append {operation.number}: {outcome.value} {operation.receipt}")
+
+    def _is_final(self, outcome: Any) -> bool:
+        """Tell whether the outcome is a refusal that a retry cannot change."""
+        if isinstance(outcome, RecordTooLarge):
+            return False  # limits are raised again
+        if isinstance(outcome, UnknownStream):
+            return outcome.facts["stream"] in self.world.checks.created
+        return not isinstance(outcome, OutcomeUnknown) and is_decided(outcome)
+
+
+class StreamOwner(Caller):
+    """A client that creates the lasting streams, then creates, fills, trims and deletes others."""
+
+    def begin(self) -> None:
+        names = (KEYED_STREAM, AGED_STREAM, *STREAMS)
+        self._create_all([name for name in names if name not in self.world.checks.created])
+
+    def _create_all(self, names: list[str]) -> None:
+        if not names:
+            self._pass()
+            return
+
+        def created(outcome: Any) -> None:
+            if isinstance(outcome, tuple):
+                self.world.checks.created.add(names[0])
+                self._create_all(names[1:])
+            elif isinstance(outcome, StreamExists):
+                self.world.checks.violate("refused for no reason", repr(outcome))
+            else:
+                self.later(0.05, partial(self._create_all, names))
+
+        self.call(partial(self._creation, names[0]), created)
+
+    def _creation(self, name: str, node: SimNode) -> Command:
+        config = CONFIGS.get(name, CONFIG)
+        return CreateStream(name, config, node.wall_ms())
+
+    def _deletion(self, name: str, node: SimNode) -> Command:
+        return DeleteStream(name, node.wall_ms())
+
+    def _trim(self, name: str, node: SimNode) -> Command:
+        stream = node.process.recovered.machine.streams.get(name) if node.process else None
+        near = (stream.log_start_offset if stream else 0) + self.rng.randrange(4)
+        return TrimStream(name, self.rng.choice((near, self.rng.randrange(20))), node.wall_ms())
+
+    def _filling(self, name: str, node: SimNode) -> Command:
+        value = self.rng.randbytes(20) * 20
+        body = encode_records([Record(value, b"key %d" % self.rng.randrange(3))])
+        return append_of(name, body, len(value), node)
+
+    def _pass(self) -> None:
+        if self.world.is_healing:
+            return
+        name = self.rng.choice(PASSING_STREAMS)
+        (make,) = self.rng.choices(
+            (self._creation, self._filling, self._trim, self._deletion), (2, 10, 1, 1)
+        )
+        self.call(partial(make, name), self._passed)
+
+    def _passed(self, outcome: Any) -> None:
+        self.later(self.rng.expovariate(1 / 0.2), self._pass)
+
+
+def append_of(
+    stream: str,
+    body: bytes,
+    record_bytes_max: int,
+    node: SimNode,
+    *,
+    count: int = 1,
+    key: str | None = None,
+    codec: int = CODEC_NONE,
+) -> AppendBatch:
+    """Return the command for an append outside of the history; `key` is its idempotency key."""
+    digest, now_ms = xxhash.xxh3_128_digest(body), node.wall_ms()
+    return AppendBatch(
+        stream, body, count, record_bytes_max, now_ms, None, None, None, key, digest, codec
+    )
+
+
+def batch_of(
+    operation: Operation, wall_ms: int, codec: int = CODEC_NONE, packed: bytes | None = None
+) -> AppendBatch:
+    """Return the command for an append of the history; `packed` is its compressed body, if any."""
+    return AppendBatch(
+        operation.stream,
+        operation.body if packed is None else packed,
+        len(operation.values),
+        max(map(len, operation.values)),
+        wall_ms,
+        None,
+        operation.if_offset,
+        operation.producer,
+        operation.key,
+        xxhash.xxh3_128_digest(operation.body),
+        codec,
+    )
+
+
+def is_decided(outcome: Any) -> bool:
+    """Tell whether the state machine itself refused the command, as it would again."""
+    return isinstance(outcome, Refused) and type(outcome) is not Refused and not outcome.retriable

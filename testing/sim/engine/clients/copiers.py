@@ -1,0 +1,177 @@
+"""A transactional Kafka producer at feature level 6: it sends its parts one by one, to any leader.
+
+It commits an offset with them as a member of a group that rebalances now and then. It also has
+parts refused, goes silent beyond its timeout, and aborts. Most of its transactions are large
+by the simulator's measure, and some also write to streams that are compacted, trimmed or deleted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any, TypeAlias
+
+from cute_logger.replication import levels
+from cute_logger.replication.errors import TransactionEnded
+from cute_logger.replication.model.rosters import Committer, MemberRow, Roster
+from cute_logger.replication.model.types import TransactionReceipt
+from cute_logger.replication.state.commands import (
+    Command,
+    CommitOffset,
+    EndTransaction,
+    HoldBatch,
+    HoldOffsets,
+    PutGroup,
+    RefuseParts,
+    RegisterProducer,
+)
+from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.record import Record
+
+from ..checks.history import History, Operation, Outcome
+from ..checks.kafka_model import TRANSACTION_MS, by_batch
+from ..cluster import Cluster
+from ..world.node import SimNode
+from .callers import (
+    AGAIN_SHARE,
+    KEYED_STREAM,
+    PASSING_STREAMS,
+    SHARED_STREAMS,
+    Caller,
+    Then,
+    batch_of,
+    is_decided,
+)
+from .kafka_bodies import kafka_body, knows_kafka
+from .keyed_appenders import KEY_LASTS_S, KEYS
+from .transactors import transactional_operation
+
+GROUP = "copiers"
+MISHAP_SHARE = 0.1
+"""The share of transactions with each of: a rebalance, a refused part, an abort, silence."""
+
+Make: TypeAlias = Callable[[int], Command]
+"""A command's maker, which takes the wall time."""
+
+
+class Copier(Caller):
+    def __init__(self, world: Cluster, rng: Random, history: History) -> None:
+        super().__init__(world, rng)
+        self._history = history
+        self._holder = (0, 0)
+        self._sequences = Counter[str]()
+        self._generation = 0
+        self._operations: list[Operation] = []
+        self._sent: list[Operation] = []
+        """The transaction's appends: those of the history, then those to other streams."""
+
+    def begin(self) -> None:
+        if knows_kafka(self.world.leader(), levels.KAFKA_TRANSACTIONS):
+            self._send(
+                lambda now: RegisterProducer("copier", now, transaction_ms=TRANSACTION_MS),
+                self._registered,
+            )
+        elif not self.world.is_healing:
+            self.later(0.1, self.begin)
+
+    def _registered(self, holder: Any) -> None:
+        self._holder, self._sequences = holder, Counter()
+        self._send(self._rebalance(), lambda _: self._next())
+
+    def _send(self, make: Make, then: Then) -> None:
+        """Send a command until the state machine has answered it, and sometimes once more."""
+
+        def command(node: SimNode) -> Command:
+            return make(node.wall_ms())
+
+        def answered(outcome: Any) -> None:
+            is_unsure = isinstance(outcome, Exception) and not is_decided(outcome)
+            if is_unsure or (outcome is None and self.rng.random() < AGAIN_SHARE):
+                self.later(self.rng.uniform(0.01, 0.1), partial(self._send, make, then))
+            else:
+                then(outcome)
+
+        if not self.world.is_healing:
+            self.call(command, answered)
+
+    def _rebalance(self) -> Make:
+        self._generation += 1
+        member = f"member-{self._generation // 2}"
+        rows = {member: MemberRow(member, None, "", "", 1, 1, {"range": b""})}
+        return partial(PutGroup, GROUP, Roster(self._generation, members=rows), None)
+
+    def _next(self) -> None:
+        rng, holder = self.rng, self._holder
+        self._operations = [
+            transactional_operation(self.world, rng, self._history)
+            for _ in range(rng.choice((1, 2, 3, 6, 12)))
+        ]
+        others = [self._keyed_operation() for _ in range(rng.choice((0, 0, 4)))]
+        self._sent = [*self._operations, *others]
+        steps = list(map(self._batch, self._sent))
+        member = Committer(f"member-{self._generation // 2}", None, self._generation)
+        offset, stream = len(self._history.operations), rng.choice(SHARED_STREAMS)
+        commit = CommitOffset(GROUP, stream, offset, None, 0, may_be_ahead=True, committer=member)
+        steps.append(partial(HoldOffsets, holder, [commit]))
+        if rng.random() < MISHAP_SHARE:
+            steps.insert(rng.randrange(len(steps) + 1), self._rebalance())
+        if rng.random() < MISHAP_SHARE:
+            refusal = partial(RefuseParts, holder, [(stream, -1)], (3, ""), rng.random() < 0.5)
+            steps.insert(rng.randrange(len(steps) + 1), refusal)
+        steps.insert(0, partial(HoldOffsets, holder, []))  # the begin, as a leader may log it
+        self.later(rng.expovariate(1 / self.world.mode.think_s), partial(self._step, steps, None))
+
+    def _keyed_operation(self) -> Operation:
+        """Return an append that the history does not follow, as its records may be removed."""
+        rng, now = self.rng, self.world.scheduler.now
+        values = [rng.randbytes(60) for _ in range(2)]
+        keys = [b"key %d" % (int(now / KEY_LASTS_S) + rng.randrange(KEYS)) for _ in values]
+        body = kafka_body([*map(Record, values, keys, ({}, {}), (1, 1))])
+        stream = rng.choice((KEYED_STREAM, KEYED_STREAM, *PASSING_STREAMS))
+        return Operation(-1, stream, values, body, now)
+
+    def _batch(self, operation: Operation) -> Make:
+        holder, sequence = self._holder, self._sequences[operation.stream]
+        self._sequences[operation.stream] += len(operation.values)
+        return lambda now: HoldBatch(holder, sequence, batch_of(operation, now, CODEC_KAFKA), now)
+
+    def _step(self, steps: list[Make], outcome: Any) -> None:
+        if outcome is not None or (not steps and self.rng.random() < MISHAP_SHARE):
+            self._abort()
+        elif steps:
+            self._send(steps[0], partial(self._step, steps[1:]))
+        else:
+            is_silent = self.rng.random() < MISHAP_SHARE / 4
+            commit = partial(EndTransaction, self._holder, True, False)
+            pause_s = 1.2 * TRANSACTION_MS / 1000 if is_silent else 0
+            self.later(pause_s, partial(self._send, commit, self._committed))
+
+    def _committed(self, outcome: Any) -> None:
+        if isinstance(outcome, TransactionReceipt):
+            sent = [(each.stream, len(each.values)) for each in self._sent]
+            receipts = by_batch(outcome, sent).appends
+            for operation, receipt in zip(self._operations, receipts, strict=False):
+                operation.receipt = receipt
+                self.world.checks.acknowledged(receipt)
+        if isinstance(outcome, TransactionReceipt | None):
+            self._end(Outcome.ACKED)
+            self._next()
+        else:
+            self._abort()
+
+    def _abort(self) -> None:
+        def aborted(outcome: Any) -> None:
+            if isinstance(outcome, TransactionEnded):
+                self.world.checks.violate("a transaction ends twice", repr(outcome))
+            self._end(Outcome.REFUSED)
+            self._send(self._rebalance(), lambda _: self._next())
+
+        self._send(partial(EndTransaction, self._holder, False, True), aborted)
+
+    def _end(self, outcome: Outcome) -> None:
+        for operation in self._operations:
+            operation.outcome, operation.ended_at = outcome, self.world.scheduler.now
+        numbers = [operation.number for operation in self._operations]
+        self.world.trace.add(f"Kafka's held transaction of appends {numbers}: {outcome.value}")

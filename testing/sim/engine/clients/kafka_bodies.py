@@ -1,0 +1,26 @@
+"""Appends as Kafka's clients send them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from cute_logger.replication import levels
+from cute_logger.storage.batches.batch import build_batch
+from cute_logger.storage.batches.kafka_batch import kafka_parts
+from cute_logger.storage.batches.record import Record, encode_records
+
+from ..world.node import SimNode
+
+
+def kafka_body(records: Sequence[Record]) -> bytes:
+    """Return the records as one Kafka batch; each has a timestamp there."""
+    batch = build_batch(
+        encode_records(records), count=len(records), base_offset=0, timestamp=1, max_timestamp=1
+    )
+    return b"".join(kafka_parts(batch))
+
+
+def knows_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
+    """Tell whether the node has applied a feature level, by default that of Kafka's batches."""
+    process = node.process if node is not None else None
+    return process is not None and process.recovered.machine.feature_level >= level

@@ -1,0 +1,159 @@
+"""A transactional Kafka producer: its transactions appear whole and once, or not at all.
+
+It does what the leader's front end does for such a client below feature level 6
+(`api/producers.py`): the log is told that a transaction begins, and gets its records at the end.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from random import Random
+from typing import Any, TypeAlias
+
+from cute_logger.replication.api.groups import transaction_digest
+from cute_logger.replication.errors import ProducerFenced, TransactionEnded
+from cute_logger.replication.model.types import TransactionReceipt
+from cute_logger.replication.state.commands import (
+    Command,
+    MarkTransaction,
+    RegisterProducer,
+    Transact,
+)
+from cute_logger.replication.state.producers import TransactionState
+from cute_logger.storage.batches.codec import CODEC_KAFKA
+from cute_logger.storage.batches.record import Record
+
+from ..checks.history import History, Operation, Outcome
+from ..cluster import Cluster
+from ..world.node import SimNode
+from .callers import AGAIN_SHARE, SHARED_STREAMS, Caller, batch_of, is_decided
+from .kafka_bodies import kafka_body, knows_kafka
+
+FENCED_SHARE = 0.1
+"""The share of transactions in which another process takes over the producer's name."""
+
+Holder: TypeAlias = tuple[int, int]
+
+
+class Transactor(Caller):
+    def __init__(self, world: Cluster, rng: Random, history: History) -> None:
+        super().__init__(world, rng)
+        self._history = history
+        self._holder: Holder = (0, 0)
+
+    def begin(self) -> None:
+        if self.world.is_healing:
+            return
+        if knows_kafka(self.world.leader()):
+            self.call(_registration, self._registered)
+        else:
+            self.later(0.1, self.begin)
+
+    def _registered(self, outcome: Any) -> None:
+        if isinstance(outcome, tuple):
+            self._holder = outcome
+            self._next()
+        else:
+            self.later(0.1, self.begin)
+
+    def _next(self) -> None:
+        think_s = self.rng.expovariate(1 / self.world.mode.think_s)
+        self.later(think_s, partial(self._mark, True, self._opened))
+
+    def _mark(self, is_open: bool, then: Any) -> None:
+        if not self.world.is_healing:
+            holder = self._holder
+            self.call(lambda node: MarkTransaction(holder, is_open, node.wall_ms()), then)
+
+    def _opened(self, outcome: Any) -> None:
+        if outcome is None:
+            operations = [
+                transactional_operation(self.world, self.rng, self._history)
+                for _ in range(self.rng.choice((1, 2, 3)))
+            ]
+            if self.rng.random() < FENCED_SHARE:
+                self.call(_registration, partial(self._taken_over, operations))
+            else:
+                self._commit(operations, self._holder)
+        elif isinstance(outcome, TransactionEnded):  # it was opened, and the answer lost
+            self._mark(False, lambda _: self._next())
+        else:
+            self.begin()
+
+    def _taken_over(self, operations: list[Operation], outcome: Any) -> None:
+        former = self._holder
+        if isinstance(outcome, tuple):
+            self._holder = outcome
+        self._commit(operations, former)
+
+    def _commit(self, operations: list[Operation], holder: Holder) -> None:
+        for operation in operations:
+            operation.attempts += 1
+        self.call(partial(_command, operations, holder), partial(self._ended, operations, holder))
+
+    def _ended(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
+        """Handle a commit's outcome; after a lost answer, commit again or abort to learn it."""
+        if isinstance(outcome, TransactionReceipt):
+            for operation, receipt in zip(operations, outcome.appends, strict=True):
+                operation.receipt = receipt
+                self.world.checks.acknowledged(receipt)
+            if self.rng.random() < AGAIN_SHARE:
+                self._commit(operations, holder)
+            else:
+                self._end(operations, Outcome.ACKED)
+        elif isinstance(outcome, TransactionEnded):
+            self._end(operations, _found(outcome))
+        elif isinstance(outcome, ProducerFenced):
+            is_first = operations[0].attempts == 1
+            self._end(operations, Outcome.REFUSED if is_first else Outcome.UNKNOWN)
+        elif is_decided(outcome) or self.rng.random() < 0.5:
+            self._give_up(operations, holder)
+        elif not self.world.is_healing:
+            self.later(self.rng.uniform(0.01, 0.1), partial(self._commit, operations, holder))
+
+    def _give_up(self, operations: list[Operation], holder: Holder) -> None:
+        def ended(outcome: Any) -> None:
+            if outcome is None:
+                self._end(operations, Outcome.REFUSED)
+            elif isinstance(outcome, TransactionEnded):
+                self._end(operations, _found(outcome))
+            elif is_decided(outcome):
+                self._end(operations, Outcome.UNKNOWN)
+            elif not self.world.is_healing:
+                self.later(0.05, partial(self._give_up, operations, holder))
+
+        self.call(lambda node: MarkTransaction(holder, False, node.wall_ms()), ended)
+
+    def _end(self, operations: list[Operation], outcome: Outcome) -> None:
+        for operation in operations:
+            operation.outcome, operation.ended_at = outcome, self.world.scheduler.now
+        numbers = [operation.number for operation in operations]
+        self.world.trace.add(f"Kafka's transaction of appends {numbers}: {outcome.value}")
+        self._next()
+
+
+def transactional_operation(world: Cluster, rng: Random, history: History) -> Operation:
+    """Add an append of a Kafka batch to the history, and return it."""
+    number = len(history.operations)
+    values = [b"%d.%d in a transaction" % (number, each) for each in range(2)]
+    body = kafka_body([Record(value) for value in values])
+    operation = Operation(number, rng.choice(SHARED_STREAMS), values, body, world.scheduler.now)
+    history.operations.append(operation)
+    return operation
+
+
+def _registration(node: SimNode) -> Command:
+    return RegisterProducer("till", node.wall_ms())
+
+
+def _command(operations: list[Operation], holder: Holder, node: SimNode) -> Command:
+    wall_ms = node.wall_ms()
+    appends = [batch_of(operation, wall_ms, CODEC_KAFKA) for operation in operations]
+    digest = transaction_digest(appends, [])
+    return Transact(appends, [], None, digest, wall_ms, producer=holder)
+
+
+def _found(ended: TransactionEnded) -> Outcome:
+    """Return the outcome of a transaction that has ended."""
+    is_committed = ended.facts["state"] == TransactionState.COMMITTED.name
+    return Outcome.ACKED if is_committed else Outcome.REFUSED

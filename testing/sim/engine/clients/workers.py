@@ -1,0 +1,170 @@
+"""Workers that share a stream's jobs: they finish, fail, return, overrun or abandon them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from random import Random
+from typing import Any
+
+from cute_logger.replication.errors import ReplicationError
+from cute_logger.replication.model.types import (
+    DoneJobs,
+    JobsWork,
+    LeasedJobs,
+    Receipt,
+    ReturnedJobs,
+    TakenJobs,
+)
+from cute_logger.replication.state.commands import Command, Transact, WorkJobs
+from cute_logger.storage.batches.record import Record, encode_records
+
+from ..checks.job_model import GROUP, STREAM
+from ..cluster import Cluster
+from ..world.node import SimNode
+from .callers import TIMEOUT_S, Caller, append_of, is_decided
+
+CONFIG: dict[str, int | str | bool] = {"segment.bytes": 2 << 10}
+KEYS = (None, None, b"p", b"q")
+TTLS_MS = (50, 300, 2_000)
+THINK_S = 0.15
+
+
+class Worker(Caller):
+    """A worker, which also appends the jobs."""
+
+    def __init__(self, world: Cluster, rng: Random, number: int) -> None:
+        super().__init__(world, rng)
+        self._member = f"w{number}"
+        self._count = 0
+
+    def begin(self) -> None:
+        self.create(STREAM, CONFIG, self._next)
+
+    def _next(self) -> None:
+        if not self.world.is_healing:
+            step = self._append if self.rng.random() < 0.4 else self._take
+            self.later(self.rng.expovariate(1 / THINK_S), step)
+
+    def _append(self) -> None:
+        self._count += 1
+        records = [
+            Record(b"%d" % self._count, self.rng.choice(KEYS))
+            for _ in range(self.rng.choice((1, 3, 8)))
+        ]
+        self._until_done(
+            partial(self._batch, records, f"{self._member} {self._count}"), lambda outcome: None
+        )
+
+    def _batch(self, records: list[Record], key: str, node: SimNode) -> Command:
+        return append_of(STREAM, encode_records(records), 10, node, count=len(records), key=key)
+
+    def _take(self) -> None:
+        command = self._work(
+            take=self.rng.choice((1, 2, 10)),
+            ttl_ms=self.rng.choice(TTLS_MS),
+            is_ahead=self.rng.random() < 0.5,
+        )
+        self.call(lambda node: command, partial(self._taken, command.ttl_ms))
+
+    def _work(self, **parts: Any) -> WorkJobs:
+        given: dict[str, Any] = {"done": [], "kept": [], "returned": [], "take": 0, "ttl_ms": 1}
+        return WorkJobs(GROUP, STREAM, self._member, **(given | parts), timestamp=0)
+
+    def _taken(self, ttl_ms: int, taken: Any) -> None:
+        if not isinstance(taken, TakenJobs) or taken.lease is None:
+            self._next()
+            return
+        self.world.checks.promised(taken.index, taken.term)
+        offsets = [offset for offset, _ in taken.jobs]
+        leased = LeasedJobs(taken.lease, offsets)
+        pauses_s = (0.0, 0.5 * ttl_ms / 1000, 1.5 * ttl_ms / 1000)
+        (pause_s,) = self.rng.choices(pauses_s, (4, 2, 1))
+        ends = (self._finish, self._keep, self._give_back, self._transact, self._vanish)
+        (end,) = self.rng.choices(ends, (8, 2, 2, 1, 1))
+        self.later(pause_s, partial(end, leased))
+
+    def _finish(self, leased: LeasedJobs) -> None:
+        self._until_done(partial(_same, self._work(done=[leased])), partial(self._done, leased))
+
+    def _done(self, leased: LeasedJobs, outcome: Any) -> None:
+        """Check that the jobs whose completion was acknowledged are done in the model."""
+        missing = {*leased.offsets} - {*outcome.lost} - self.world.checks.groups.jobs.done
+        if missing:
+            text = f"{self._member}: {sorted(missing)}, {outcome}"
+            self.world.checks.violate("acknowledged but lost", text)
+
+    def _keep(self, leased: LeasedJobs) -> None:
+        """Extend the lease, begin some of its jobs, and finish these a little later."""
+        some = [offset for offset in leased.offsets if self.rng.random() < 0.7]
+        begun = [LeasedJobs(leased.lease, some)]
+        command = self._work(kept=[leased], begun=begun, ttl_ms=self.rng.choice(TTLS_MS))
+        finish = partial(self._finish, LeasedJobs(leased.lease, some))
+        self.call(partial(_same, command), lambda outcome: self.later(0.1, finish))
+
+    def _give_back(self, leased: LeasedJobs) -> None:
+        delay_ms, is_tried = self.rng.choice((0, 0, 200)), self.rng.random() < 0.5
+        returned = ReturnedJobs(leased.lease, leased.offsets, delay_ms, is_tried)
+        self._until_done(partial(_same, self._work(returned=[returned])), lambda outcome: None)
+
+    def _transact(self, leased: LeasedJobs) -> None:
+        done = [DoneJobs(GROUP, STREAM, leased.lease, leased.offsets)]
+        self.call(
+            lambda node: Transact([], [], None, b"", node.wall_ms(), done),
+            lambda outcome: self._next(),
+        )
+
+    def _vanish(self, leased: LeasedJobs) -> None:
+        self._next()
+
+    def _until_done(self, make: Callable[[SimNode], Command], then: Callable[[Any], None]) -> None:
+        """Send a command again and again, until it is acknowledged."""
+
+        def ended(outcome: Any) -> None:
+            if isinstance(outcome, (TakenJobs, Receipt)):
+                self.world.checks.promised(outcome.index, outcome.term)
+                then(outcome)
+                self._next()
+            elif is_decided(outcome):
+                self.world.checks.violate("refused for no reason", f"{self._member}: {outcome!r}")
+            elif not self.world.is_healing:
+                self.later(self.rng.uniform(0.01, 0.1), partial(self._until_done, make, then))
+
+        self.call(make, ended)
+
+    def _submit(
+        self, node: SimNode, make: Callable[[SimNode], Command], answer: Callable[[Any], None]
+    ) -> None:
+        command = make(node)
+        if isinstance(command, WorkJobs):
+            node.run(self._call_jobs(node, command, answer))
+        else:
+            node.submit(command, answer)
+
+    async def _call_jobs(
+        self, node: SimNode, command: WorkJobs, answer: Callable[[Any], None]
+    ) -> None:
+        """Call the node's `Jobs`, which reads and offers the records as in a real node."""
+        assert node.process is not None
+        work = JobsWork(
+            GROUP,
+            STREAM,
+            command.member,
+            command.take,
+            command.ttl_ms,
+            command.done,
+            command.kept,
+            command.returned,
+            command.begun,
+            command.is_ahead,
+        )
+        wait_s = self.rng.choice((0.0, 0.0, 0.6)) if command.take else 0.0
+        node.process.jobs.take_removed(GROUP, STREAM)  # otherwise no request would wait
+        try:
+            answer(await node.process.jobs.work(work, wait_s=wait_s, timeout_s=TIMEOUT_S))
+        except ReplicationError as error:
+            answer(error)
+
+
+def _same(command: WorkJobs, node: SimNode) -> Command:
+    return command

@@ -1,0 +1,339 @@
+"""The choice, timing and injection of faults."""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from random import Random
+
+from cute_logger.replication.engine.engine import Engine
+from cute_logger.replication.errors import MembershipConflict
+from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL
+from cute_logger.replication.raft.members import Config, added, drained, removed
+
+from ..cluster import Cluster
+from ..limits import LIMITS
+from ..modes import OLD_BYTES
+from ..world.disk import ROOM_BYTES
+from ..world.network import SILENT_LINK_S
+from ..world.node import SimNode, ignore
+from .folder_rot import FolderRot
+from .old_bytes import OldBytes
+from .rot import Rot
+
+FIRST_FAULT_S = 1.5
+DAY_MS = 86_400_000
+WALL_JUMPS_MS = (-5_000, 5_000, *(days * DAY_MS for days in (-400, -30, -2, 2, 30, 400)))
+ALL_JUMP_SHARE = 0.2
+CLOCKS_TOLD_S = 7.0
+"""The seconds after which all nodes know of a clock that jumped."""
+
+
+class Faults:
+    """A source of faults, drawn one after the other from the mode's table until the world heals."""
+
+    def __init__(self, world: Cluster, rng: Random) -> None:
+        self._world = world
+        self._rng = rng
+        self._kinds = sorted(world.mode.faults)
+        self.rot = Rot(world, rng)
+        self.folder_rot = FolderRot(world, rng)
+        old_bytes = OldBytes(
+            world, Random(f"old bytes {world.seed}"), self.rot, may_lose=self._may_lose
+        )
+        self._weights = [world.mode.faults[kind] for kind in self._kinds]
+        self._actions: dict[str, Callable[[SimNode], None]] = {
+            "isolate": self._isolate,
+            "cut": self._cut,
+            "one_way": self._one_way,
+            "reset": self._reset,
+            "pause": lambda node: node.pause(self._some((0.3, 1.0, 2.5))),
+            "kill": lambda node: self._kill(node, power=False),
+            "kill_leader": lambda node: self._kill(self._leader_or(node), power=False),
+            "kill_writing": self._stop_writing,
+            "kill_all": lambda node: self._kill_all(power=False),
+            "absent": self._absent,
+            "restart": SimNode.stop,
+            "other_build": self._exchange,
+            "power": lambda node: self._kill(node, power=True),
+            "power_leader": lambda node: self._kill(self._leader_or(node), power=True),
+            "power_writing": self._stop_writing,
+            "power_all": lambda node: self._kill_all(power=True),
+            "slow_disk": self._slow_disk,
+            "disk_error": self._disk_error,
+            "disk_full": self._disk_full,
+            "disk_short": self._disk_short,
+            "rot": self.rot.strike_segment,
+            "rot_index": self.rot.strike_index,
+            "rot_log": partial(self._rot_folder, self.folder_rot.strike_log),
+            "rot_checkpoint": partial(self._rot_folder, self.folder_rot.strike_checkpoint),
+            "rot_checkpoint_live": self._rot_live,
+            "rot_mark": partial(self._rot_folder, self.folder_rot.strike_mark),
+            "add": self._add,
+            "remove": self._remove,
+            "drain": self._drain,
+            "reshape": self._reshape,
+            "wipe": self._wipe,
+            "unmount": self._unmount,
+            "transfer": self._transfer,
+            "wall_jump": self._wall_jump,
+        }
+        for kind in OLD_BYTES:
+            self._actions[kind] = partial(old_bytes.bring_back, kind)
+
+    def begin(self) -> None:
+        if self._kinds:
+            self._world.scheduler.after(FIRST_FAULT_S, self._next)
+        if "other_build" in self._kinds:
+            for node in self._world.nodes.values():
+                node.level = self._rng.choice((FIRST_LEVEL, NEWEST_LEVEL))
+
+    def _next(self) -> None:
+        if self._world.is_healing:
+            return
+        every_s = self._world.mode.fault_every_s
+        self._world.scheduler.after(self._rng.expovariate(1 / every_s), self._next)
+        (kind,) = self._rng.choices(self._kinds, self._weights)
+        node = self._world.nodes[self._rng.choice(self._world.node_ids)]
+        if self._rng.random() < 0.4:
+            node = self._leader_or(node)
+        self._world.trace.add(f"fault: {kind} at {node.id}")
+        self._actions[kind](node)
+
+    def heal(self) -> None:
+        """End all faults and start the nodes that are down; paused ones wake up by themselves."""
+        self._world.network.heal()
+        self._mount()
+        for node in self._world.nodes.values():
+            node.wall_offset_ms = 0
+            node.set_disk_slow(0.0)
+            node.disk.is_full = False
+            node.disk.room_bytes = ROOM_BYTES
+            node.disk.stop_after = node.disk.fail_after = None
+            if node.level < NEWEST_LEVEL:
+                self._exchange(node)
+            node.start()
+
+    def _some(self, durations_s: tuple[float, ...]) -> float:
+        return self._rng.choice(durations_s) * self._rng.uniform(0.5, 1.5)
+
+    def _leader_or(self, node: SimNode) -> SimNode:
+        return self._world.leader() or node
+
+    def _other(self, node: SimNode) -> str:
+        return self._rng.choice([peer for peer in self._world.node_ids if peer != node.id])
+
+    def _isolate(self, node: SimNode) -> None:
+        duration_s = self._some((0.3, 1.0, 3.0, 1.2 * SILENT_LINK_S))
+        for peer in self._world.node_ids:
+            if peer != node.id:
+                self._world.network.cut(node.id, peer, duration_s)
+                self._world.network.cut(peer, node.id, duration_s)
+
+    def _cut(self, node: SimNode) -> None:
+        duration_s = self._some((0.5, 2.0, 1.2 * SILENT_LINK_S))
+        peer = self._other(node)
+        self._world.network.cut(node.id, peer, duration_s)
+        self._world.network.cut(peer, node.id, duration_s)
+
+    def _one_way(self, node: SimNode) -> None:
+        pair = [node.id, self._other(node)]
+        self._rng.shuffle(pair)
+        self._world.network.cut(pair[0], pair[1], self._some((0.5, 1.5, 3.0)))
+
+    def _reset(self, node: SimNode) -> None:
+        self._world.network.reset(node.id, self._other(node))
+
+    def _kill(self, node: SimNode, *, power: bool) -> None:
+        node.kill(power=power)
+        node.start_after(self._some((0.05, 0.3, 1.0, 3.0)))
+
+    def _exchange(self, node: SimNode) -> None:
+        """Upgrade the node's build, or downgrade it while another node still runs the old one."""
+        others = {other.level for other in self._world.nodes.values() if other is not node}
+        if node.level < NEWEST_LEVEL or FIRST_LEVEL in others:
+            node.kill(power=self._rng.random() < 0.3)
+            node.level = FIRST_LEVEL if node.level == NEWEST_LEVEL else NEWEST_LEVEL
+            self._world.trace.add(f"{node.id} gets a build of level {node.level}")
+            node.start_after(self._some((0.05, 0.3)))
+
+    def _absent(self, node: SimNode) -> None:
+        """Keep a node down for so long that it needs a snapshot."""
+        node.kill(power=self._rng.random() < 0.5)
+        node.start_after(self._rng.uniform(2.0, 6.0))
+
+    def _kill_all(self, *, power: bool) -> None:
+        for node in self._world.nodes.values():
+            self._kill(node, power=power)
+
+    def _stop_writing(self, node: SimNode) -> None:
+        """Stop the process in the middle of one of its next changes to the disk."""
+        node.disk.stop_after = self._rng.choice((0, 1, 2, self._rng.randint(0, 40)))
+
+    def _slow_disk(self, node: SimNode) -> None:
+        node.set_disk_slow(self._some((0.05, 0.3, 1.5)))
+
+        def ended() -> None:
+            node.set_disk_slow(0.0)
+
+        self._world.scheduler.after(self._some((1.0, 3.0)), ended)
+
+    def _disk_error(self, node: SimNode) -> None:
+        node.disk.failure_errno = self._rng.choice((errno.EIO, errno.ENOSPC))
+        node.disk.loses_on_failure = self._rng.random() < 0.5
+        node.disk.fail_after = self._rng.randint(0, 20)
+
+    def _disk_full(self, node: SimNode) -> None:
+        node.disk.is_full = True
+
+        def ended() -> None:
+            node.disk.is_full = False
+
+        self._world.scheduler.after(self._some((0.5, 2.0)), ended)
+
+    def _disk_short(self, node: SimNode) -> None:
+        """Put the free space below the reserve, sometimes far below, on one node or on all."""
+        nodes = [node] if self._rng.random() < 0.3 else list(self._world.nodes.values())
+        room_bytes = LIMITS.disk_reserve_bytes // self._rng.choice((2, 2, 20))
+
+        def ended() -> None:
+            for each in nodes:
+                each.disk.room_bytes = ROOM_BYTES
+
+        for each in nodes:
+            each.disk.room_bytes = room_bytes
+        self._world.scheduler.after(self._some((2.0, 5.0)), ended)
+
+    def _add(self, node: SimNode) -> None:
+        as_voter = self._rng.random() < 0.8
+        self._change(
+            self._world.leader(),
+            lambda old: added(old, node.id, (node.id, 0), as_voter=as_voter),
+        )
+
+    def _remove(self, node: SimNode) -> None:
+        self._remove_at(self._world.leader(), node)
+
+    def _drain(self, node: SimNode) -> None:
+        """Drain the node, or undrain it if it is drained."""
+
+        def turned(old: Config) -> Config:
+            member = old.get(node.id)
+            return drained(old, node.id, is_drained=member is None or not member.is_drained)
+
+        self._change(self._world.leader(), turned)
+
+    def _reshape(self, node: SimNode) -> None:
+        """Remove several members at once, through a leader that may soon be deposed."""
+        leader = self._leader_or(node)
+        if self._rng.random() < 0.5:
+            self._isolate(leader)
+        others = [self._world.nodes[self._other(leader)] for _ in range(self._rng.randint(2, 4))]
+        for other in others:
+            step = partial(self._remove_at, leader, other)
+            self._world.scheduler.after(self._rng.uniform(0.0, 0.3), step)
+
+    def _remove_at(self, leader: SimNode | None, node: SimNode) -> None:
+        self._change(leader, lambda old: removed(old, node.id))
+
+    def _intact(self, config: Config) -> set[str]:
+        """Return the voters that still have the disk id they are listed with."""
+        voters, nodes = config.voters(), self._world.nodes
+        return {node for node in voters if nodes[node].disk_id == voters[node]}
+
+    def _change(self, leader: SimNode | None, plan: Callable[[Config], Config]) -> None:
+        """Change the members, unless a removal would leave no majority of intact voters."""
+        if leader is None or leader.process is None or self._world.is_healing:
+            return
+
+        def safe(old: Config) -> Config:
+            new = plan(old)
+            fewer = len(new.voters()) < len(old.voters())
+            if fewer and len(self._intact(new)) <= len(new.voters()) // 2:
+                raise MembershipConflict("two failures at a time")
+            return new
+
+        if leader.is_leader:
+            engine = leader.process.engine
+            leader.enter(lambda: None if engine.stopped else _ask(engine, safe))
+
+    def _wipe(self, node: SimNode) -> None:
+        """Replace the node's disk by an empty one, if that leaves a majority of intact voters."""
+        if self._may_lose(node):
+            node.kill(power=True)
+            node.new_disk(self._world.seed)
+            node.start_after(self._some((0.3, 1.0, 3.0)))
+
+    def _unmount(self, keeper: SimNode) -> None:
+        """Restart a majority, or all but `keeper`, on empty disks; mount their own ones later."""
+        nodes = self._world.nodes.values()
+        if keeper.process is None or not keeper.process.core.applied_index():
+            return  # it may not know of the cluster yet, and then nobody would
+        if len(self._intact(keeper.process.core.members.newest)) < len(nodes):
+            return  # with fewer voters the keeper could go on, and take in the empty disks
+        others = [node for node in nodes if node is not keeper]
+        for node in self._rng.sample(others, self._rng.randint(len(nodes) // 2 + 1, len(others))):
+            node.kill(power=True)
+            node.unmount()
+            node.start_after(self._some((0.1, 0.3)))
+        if self._rng.random() < 0.7:
+            self._kill(keeper, power=False)
+        self._world.scheduler.after(self._some((1.0, 3.0)), self._mount)
+
+    def _mount(self) -> None:
+        for node in self._world.nodes.values():
+            if not node.is_mounted:
+                node.kill(power=True)
+                node.mount()
+                node.start_after(self._some((0.1, 0.3)))
+
+    def _may_lose(self, node: SimNode) -> bool:
+        leader = self._world.leader()
+        if leader is None or leader.process is None or leader is node:
+            return False
+        core = leader.process.core
+        is_sure = core.term() == max(self._world.checks.leaders) and core.may_change_members()
+        config = core.members.newest
+        intact = self._intact(config) - self.folder_rot.endangered() - {node.id}
+        return is_sure and len(intact) > len(config.voters()) // 2
+
+    def _rot_folder(self, strike: Callable[[SimNode], None], node: SimNode) -> None:
+        """Stop a follower for a while, and let bits in its folder rot meanwhile."""
+        if node.is_leader:
+            node = self._world.nodes[self._other(node)]
+        if self._may_lose(node):
+            node.kill(power=self._rng.random() < 0.5)
+            strike(node)
+            node.start_after(self._some((0.3, 1.0)))
+
+    def _rot_live(self, node: SimNode) -> None:
+        if self._may_lose(node):
+            self.folder_rot.strike_checkpoint(node)
+
+    def _transfer(self, node: SimNode) -> None:
+        leader = self._leader_or(node)
+        if leader.process is not None:
+            engine, target = leader.process.engine, self._rng.choice((None, self._other(leader)))
+            leader.enter(lambda: None if engine.stopped else ignore(engine.hand_over(target)))
+
+    def _wall_jump(self, node: SimNode) -> None:
+        """Make one node's wall clock wrong, at most one at a time; or make all jump together."""
+        world, jump_ms = self._world, self._rng.choice(WALL_JUMPS_MS)
+        wrong = [each for each in world.nodes.values() if each.wall_offset_ms]
+        jump_together = self._rng.random() < ALL_JUMP_SHARE
+        if jump_together:
+            world.wall_shift_ms += jump_ms
+        else:
+            for each in wrong:
+                each.wall_offset_ms = 0
+            node.wall_offset_ms = 0 if node in wrong else jump_ms
+        if wrong or jump_together:
+            world.clocks_unsure_until = world.scheduler.now + CLOCKS_TOLD_S
+
+
+def _ask(engine: Engine, plan: Callable[[Config], Config]) -> None:
+    """Propose a change of members, unless it conflicts with the present ones."""
+    with suppress(MembershipConflict):
+        engine.change_members(plan(engine.core.members.newest))

@@ -1,0 +1,105 @@
+"""Bit rot in a node's own files: its write-ahead log, its checkpoint, its marks.
+
+No other node has these byte for byte, so they cannot be repaired by a copy. The node has to notice,
+and either rewrite them from memory or come back with an empty disk. The very end of the log is
+spared: rot there cannot be told from a torn write.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+
+from cute_logger.storage.errors import Damaged
+from cute_logger.storage.folder import checkpoint
+from cute_logger.storage.wal.frame import WalFrameReader, read_seed
+
+from ..cluster import Cluster
+from ..world.inodes import FileNode
+from ..world.machine import DATA
+from ..world.node import SimNode
+from .rot import noise
+
+CHECKPOINT = f"{DATA}/checkpoint"
+
+
+@dataclass(frozen=True, slots=True)
+class StruckFolder:
+    node: SimNode
+    life: int
+    """The number of the newest process that began before the damage."""
+
+
+class FolderRot:
+    def __init__(self, world: Cluster, rng: Random) -> None:
+        self._world = world
+        self._rng = rng
+        self._struck: list[StruckFolder] = []
+
+    def endangered(self) -> set[str]:
+        """Return the nodes that may still discover that they have lost data."""
+        self._struck = [each for each in self._struck if not _has_recovered(each)]
+        return {each.node.id for each in self._struck}
+
+    def strike_log(self, node: SimNode) -> None:
+        """Garble bytes that the log itself calls durable. The node is down."""
+        files = node.disk.files_below(f"{DATA}/wal")
+        found = [(path, file) for path, file in files if path.endswith(".wal") and file.still_size]
+        if not found:
+            return
+        path, file = self._rng.choice(found)
+        end = file.still_size if path != files[-1][0] else _known_durable_bytes(node, path, file)
+        if end:
+            self._strike(node, path, file, end)
+
+    def strike_checkpoint(self, node: SimNode) -> None:
+        """Garble the checkpoint, also of a node that runs."""
+        self._strike_name(node, CHECKPOINT)
+
+    def strike_mark(self, node: SimNode) -> None:
+        self._strike_name(node, f"{DATA}/{self._rng.choice(('node', 'format'))}")
+
+    def is_repaired(self) -> bool:
+        return not any(map(_has_bad_checkpoint, self._world.nodes.values()))
+
+    def _strike_name(self, node: SimNode, path: str) -> None:
+        file = node.disk.find_file(path)
+        if file is not None and file.still_size:
+            self._strike(node, path, file, file.still_size)
+
+    def _strike(self, node: SimNode, path: str, file: FileNode, end: int) -> None:
+        position = self._rng.randrange(end)
+        count = min(self._rng.choice((1, 1, 30, 1000)), end - position)
+        file.rot(position, noise(self._rng, count))
+        self._struck.append(StruckFolder(node, node.life))
+        self._world.trace.add(f"{count} bytes rot at {position} of {node.id}{path}")
+
+
+def _has_recovered(struck: StruckFolder) -> bool:
+    """Tell whether the node has completed a start, and so read its folder, since the damage."""
+    return struck.node.process is not None and struck.node.life > struck.life
+
+
+def _known_durable_bytes(node: SimNode, path: str, file: FileNode) -> int:
+    """Return the length of the newest log file that a later frame calls durable."""
+    disk = node.disk.synced_only(without="streams")
+    opened = disk.open(path)
+    reader = WalFrameReader(opened, read_seed(opened), position=0)
+    known_durable = 0
+    while reader.position < file.still_size and reader.next() is not None:
+        if reader.position <= file.still_size:
+            known_durable = reader.known_durable
+    return known_durable
+
+
+def _has_bad_checkpoint(node: SimNode) -> bool:
+    if node.process is None or not node.disk.find_file(CHECKPOINT):
+        return False
+    node.disk.is_usable = True
+    try:
+        checkpoint.read(node.disk, CHECKPOINT)
+    except Damaged:
+        return True
+    finally:
+        node.disk.is_usable = False
+    return False

@@ -1,0 +1,102 @@
+"""Patches that make the rest of the process deterministic while a simulation runs."""
+
+from __future__ import annotations
+
+import gc
+import secrets
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from pysyncobj import syncobj
+
+from cute_logger.replication.engine import forced_recovery, log_writer
+from cute_logger.replication.raft import core as raft
+from cute_logger.replication.raft import following, leading
+from cute_logger.replication.raft.upstream import Peer
+from cute_logger.replication.runtime import clock, descriptors, mapped, memory
+from cute_logger.replication.state import machine as machine_module
+from cute_logger.replication.state.kafka import held
+from cute_logger.replication.streams.snapshots import catchup
+from cute_logger.replication.streams.snapshots import source as snapshot_source
+from cute_logger.storage.segments import store_pool
+from cute_logger.storage.wal import flush
+
+BOUNDS: list[tuple[Any, str, Any]] = [
+    (leading, "BATCH_BYTES", 4 << 10),
+    (leading, "WINDOW_BYTES", 24 << 10),
+    (raft, "CAUGHT_UP_BYTES", 2 << 10),
+    (following, "APPLY_BYTES", 16 << 10),
+    (log_writer, "LOAD_BYTES", 4 << 10),
+    (catchup, "PIECE_BYTES", 3 << 10),
+    (catchup, "UNSYNCED_BYTES_MAX", 3 << 10),
+    (snapshot_source, "IDLE_S", 4.0),
+    (held, "MEMORY_BYTES", 1_000),
+    (descriptors, "STORES_MAX", 2),
+    (descriptors, "TREES_MAX", 2),
+    (store_pool, "DEFERRED_BYTES_MAX", 4 << 10),
+    (store_pool, "STORE_DEFERRED_BYTES_MAX", 2 << 10),
+    (machine_module, "SEGMENT_BYTES_MAX", 600),
+]
+"""Constants of the product, made so small that a few records reach them."""
+PAGE_FAULT_SHARE = 0.01
+"""The chance that the count of page faults is another, so that look-ups go to a worker thread."""
+
+
+@contextmanager
+def patched(monotonic: Callable[[], float], seed: int) -> Iterator[None]:
+    """Replace the clocks and sources of randomness by the simulation's own."""
+    folders, pages = Random(f"folders {seed}"), Random(f"pages {seed}")
+    replaced: list[tuple[Any, str, Any]] = [
+        (clock, "now", monotonic),
+        (clock, "sleep", _nothing),
+        (forced_recovery, "time", SimpleNamespace(time_ns=lambda: int(monotonic() * 1e9))),
+        (flush, "perf_counter", monotonic),
+        (syncobj, "monotonicTime", monotonic),
+        (syncobj, "random", Random(f"elections {seed}")),
+        (Peer, "__hash__", _stable_hash),
+        (secrets, "randbelow", Random(f"segments {seed}").randrange),
+        (secrets, "token_hex", lambda size: folders.randbytes(size).hex()),
+        (memory, "give_back", _nothing),
+        (mapped, "page_faults", lambda: pages.random() < PAGE_FAULT_SHARE),
+        *BOUNDS,
+    ]
+    originals = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
+    for owner, name, value in replaced:
+        setattr(owner, name, value)
+    try:
+        yield
+    finally:
+        for owner, name, value in originals:
+            setattr(owner, name, value)
+
+
+def _nothing(*_: object) -> None:
+    """Do nothing, in place of sleeping or of giving memory back to the system."""
+
+
+def _stable_hash(node: Peer) -> int:
+    """Hash a node without Python's hash seed: pysyncobj iterates over sets of nodes."""
+    return _stable_hash_of(node._id)
+
+
+@cache
+def _stable_hash_of(node_id: str) -> int:
+    return zlib.crc32(node_id.encode())
+
+
+@contextmanager
+def no_collection() -> Iterator[None]:
+    """Collect garbage only once, at the end: a seed is short."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if was_enabled:
+            gc.enable()
+            gc.collect()

@@ -1,0 +1,355 @@
+"""One node: a disk, a clock, and the process that runs there, composed as `Replica` does."""
+
+from __future__ import annotations
+
+from asyncio import _get_running_loop, _set_running_loop
+from collections.abc import Callable, Coroutine
+from dataclasses import replace
+from functools import partial
+from typing import Any
+
+from cute_logger.replication.config import ReplicaConfig
+from cute_logger.replication.engine.assembly import assemble
+from cute_logger.replication.engine.engine import Host
+from cute_logger.replication.engine.recovery import Recovered, recover
+from cute_logger.replication.errors import DiskFull, Refused
+from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.replication.model.measures import Measures
+from cute_logger.replication.raft.elections import Fatal
+from cute_logger.replication.raft.gate import PROMISES
+from cute_logger.replication.raft.members import Members
+from cute_logger.replication.raft.messages import Message
+from cute_logger.replication.state.commands import AppendBatch, Command, HoldBatch, Transact
+from cute_logger.replication.transport.links import Inbox
+from cute_logger.storage.errors import Damaged, DamagedBatch, Poisoned
+
+from ..limits import LIMITS
+from ..modes import DAMAGE, OLD_BYTES
+from .clock import NodeClock
+from .disk import Stopped
+from .machine import DATA, Machine
+from .process import Process
+from .runtime import SimRuntime
+from .scheduler import Step
+from .watch import WatchedMachine
+from .world import World
+
+
+class SimNode(Machine):
+    def __init__(self, node_id: str, world: World, clock: NodeClock) -> None:
+        super().__init__(node_id, world)
+        self.life = 0
+        self.level = NEWEST_LEVEL
+        """The newest feature level that the build on this machine knows."""
+        self.starts_at: float | None = None
+        """The time when the node will be started again, if it is down."""
+        self.wall_offset_ms = 0
+        self.disk_slow_s = 0.0
+        self._clock = clock
+        self._limits = replace(LIMITS, scrub_bytes_per_s=world.mode.scrub_bytes_per_s)
+        self._paused_until = 0.0
+        self._held: list[Step] = []
+        """The steps that wait for the paused process to run on."""
+
+    @property
+    def inbox(self) -> Inbox | None:
+        return self.process.engine if self.process is not None else None
+
+    @property
+    def members(self) -> Members:
+        assert self.process is not None
+        return self.process.core.members
+
+    @property
+    def is_up(self) -> bool:
+        return self.process is not None
+
+    @property
+    def is_leader(self) -> bool:
+        return self.process is not None and self.process.core.is_leader
+
+    def start(self) -> None:
+        """Recover and join the cluster; start again later if a disk fault interrupts that."""
+        if self.process is not None:
+            return
+        self.starts_at = None
+        self.life += 1
+        self._world.trace.add(f"{self.id} starts, life {self.life}")
+        self.disk.is_usable = True
+        previous, self._world.clock = self._world.clock, self._clock
+        try:
+            self.process = self._compose(recover(self._config(), self.disk))
+        except Stopped:
+            self._world.trace.add(f"{self.id} stopped while it recovered")
+            if self._world.rng.random() < 0.5:
+                self.disk.lose_power()
+            else:
+                self.disk.end_process()
+            self.start_after(0.1)
+            return
+        except OSError as error:
+            self._died_at_start(error)
+            return
+        except (Exception, Fatal) as error:
+            self._world.checks.violate("cannot start", f"{self.id}: {error!r}")
+            return
+        finally:
+            self._world.clock = previous
+            self.disk.is_usable = False
+        self.disk_id = self.process.recovered.folder.disk_id
+        for _, damage in self.process.recovered.stream_files.found_damaged:
+            self._check_damage(damage)
+        self._world.checks.started(self.id)
+        self._world.network.dial_all(self)
+        self.enter(self.process.engine.start)
+
+    def _check_damage(self, damage: Damaged) -> None:
+        if ({"rot"} | OLD_BYTES.keys()).isdisjoint(self._world.mode.faults):
+            self._world.checks.violate("damaged without reason", f"{self.id}: {damage}")
+
+    def start_after(self, delay_s: float) -> None:
+        self.starts_at = self._world.scheduler.now + delay_s
+        self._world.scheduler.after(delay_s, self._start_if_due)
+
+    def _start_if_due(self) -> None:
+        if self.starts_at is not None and self._world.scheduler.now >= self.starts_at:
+            self.start()
+
+    def _died_at_start(self, error: OSError) -> None:
+        if not self.disk.failures:
+            self._world.checks.violate("cannot start", f"{self.id}: {error!r}")
+        self._world.trace.add(f"{self.id} cannot start: {error!r}")
+        self.disk.end_process()
+        self.start_after(0.3)
+
+    def _config(self) -> ReplicaConfig:
+        peers = {peer: (peer, 0) for peer in self._world.initial_members if peer != self.id}
+        is_replaced = self.disks > 1 and self._world.mode.initial_members is not None
+        return ReplicaConfig(
+            id=self.id,
+            data=DATA,
+            raft_address=(self.id, 0),
+            peers=peers,
+            joins=self.id not in self._world.initial_members or is_replaced,
+            timing=self._world.mode.timing,
+            limits=self._limits,
+            index_folder=self._index_folder,
+        )
+
+    def _compose(self, recovered: Recovered) -> Process:
+        world = self._world
+        runtime = SimRuntime(
+            self,
+            world.scheduler,
+            self._clock,
+            self.disk,
+            world.rng,
+            fsync_s=world.mode.fsync_s,
+            wall_ms=self._own_ms,
+        )
+        runtime.disk_slow_s = self.disk_slow_s
+        engine = assemble(
+            recovered,
+            self._config(),
+            Host(
+                emit=partial(self._emit, self.life),
+                on_failure=self._failed,
+                on_applied=self._applied,
+                on_members=partial(world.network.follow, self),
+                on_outdated=partial(world.scheduler.after, 0.0, partial(self._reopen, self.life)),
+            ),
+            runtime=runtime,
+            files=self.disk,
+            measures=Measures(),
+            machine=WatchedMachine(self.id, recovered.machine, world.checks),
+        )
+        engine.level = self.level
+        return Process(recovered, runtime, engine, self._limits)
+
+    def _reopen(self, life: int) -> None:
+        """Restart from a snapshot that was fetched."""
+        if self.process is not None and self.life == life:
+            world = self._world
+            world.trace.add(f"{self.id} opens a snapshot")
+            self._end(power=False)
+            if "kill_writing" in world.mode.faults and not world.is_healing:
+                # Installing is short and rare: random stops would hardly ever hit it.
+                self.disk.stop_after = world.rng.choice((None, world.rng.randint(0, 30)))
+            self.start()
+
+    def kill(self, *, power: bool) -> None:
+        """End the process at once; with `power`, as a power loss of the machine."""
+        if self.process is not None:
+            self._world.trace.add(f"{self.id} {'loses power' if power else 'is killed'}")
+            self._end(power=power)
+
+    def _end(self, *, power: bool) -> None:
+        process, self.process = self.process, None
+        if process is not None:
+            process.close()
+        self._paused_until = 0.0
+        self._held.clear()
+        self._world.network.process_died(self, silently=power)
+        if power:
+            self.disk.lose_power()
+            self._lose_indexes()
+        else:
+            self.disk.end_process()
+
+    def stop(self) -> None:
+        """Shut down cleanly: hand leadership over, take a checkpoint, close."""
+        process = self.process
+        if process is None or process.is_stopping:
+            return
+        self._world.trace.add(f"{self.id} is stopped in order")
+        process.is_stopping = True
+        process.writes.close()
+        life = self.life
+        self.enter(lambda: ignore(process.engine.hand_over(None)))
+
+        def checkpoint() -> None:
+            if not process.engine.stopped:
+                process.engine.background.persistence.checkpoint(partial(self._close, process))
+
+        self._world.scheduler.after(0.5, partial(self.enter, checkpoint, life))
+
+    def _close(self, process: Process) -> None:
+        process.engine.stop()
+        self.disk.is_usable = True
+        try:
+            process.recovered.close()
+        except Stopped:
+            pass
+        except OSError as error:
+            if not self.disk.failures:
+                self._world.checks.violate("cannot close", f"{self.id}: {error!r}")
+        finally:
+            self.disk.is_usable = False
+        self._world.trace.add(f"{self.id} has stopped")
+        self._end(power=False)
+        self.start_after(0.5)
+
+    def pause(self, duration_s: float) -> None:
+        """Freeze the process for `duration_s`, as SIGSTOP would."""
+        self._world.trace.add(f"{self.id} stands still for {duration_s:.3f} s")
+        self._paused_until = max(self._paused_until, self._world.scheduler.now + duration_s)
+        self._world.scheduler.at(self._paused_until, self._wake)
+
+    def _wake(self) -> None:
+        """Run the steps held during a pause, in order, if the pause is over."""
+        if self._world.scheduler.now >= self._paused_until:
+            held, self._held = self._held, []
+            for step in held:
+                step()
+
+    def set_disk_slow(self, delay_s: float) -> None:
+        """Make every disk job take `delay_s` longer from now on."""
+        self.disk_slow_s = delay_s
+        if self.process is not None:
+            self.process.runtime.disk_slow_s = delay_s
+
+    def _own_ms(self) -> int:
+        """Return this machine's wall clock, in ms."""
+        return self._world.wall_ms() + self.wall_offset_ms
+
+    def wall_ms(self) -> int:
+        """Return the timestamp that the process gives a command, in ms."""
+        assert self.process is not None
+        stamp_ms, core = int(self.process.writes.wall_ms()), self.process.engine.core
+        # The only voter leads at once, and knows only its own clock until it hears of the others.
+        if core.is_leader and len(core.members.newest.voters()) > 1:
+            self._world.checks.stamped(self.id, stamp_ms)
+        return stamp_ms
+
+    def enter(self, step: Step, life: int | None = None) -> None:
+        """Run `step` inside the running process; with `life`, only if it is still that one."""
+        process, world = self.process, self._world
+        if process is None or (life is not None and life != self.life):
+            return
+        if world.scheduler.now < self._paused_until:
+            self._held.append(partial(self.enter, step, self.life))
+            return
+        previous, world.clock = world.clock, self._clock
+        outer_loop = _get_running_loop()
+        _set_running_loop(process.loop)
+        try:
+            step()
+            soon = process.runtime.soon
+            while soon and self.process is process:
+                soon.popleft()()
+        finally:
+            world.clock = previous
+            _set_running_loop(outer_loop)
+        if self.process is not None:
+            world.checks.look(self.id, self.process.core)
+
+    def stopped_writing(self) -> None:
+        self._world.trace.add(f"{self.id} stopped while it wrote")
+        self._end(power=self._world.rng.random() < 0.5)
+        self.start_after(self._world.rng.uniform(0.05, 2.0))
+
+    def job_failed(self, error: BaseException) -> None:
+        _raise_if_interrupted(error)
+        if isinstance(error, DamagedBatch):
+            return  # a reader has it repaired
+        if isinstance(error, Damaged) and DAMAGE & self._world.mode.faults.keys():
+            return  # a log that cannot be read is set aside
+        if self.process is not None and isinstance(error, (OSError, Damaged, Poisoned)):
+            self._world.checks.violate("serves after a disk error", f"{self.id}: {error!r}")
+
+    def _failed(self, error: BaseException) -> None:
+        """End the process after a fatal error of the engine, and schedule a restart."""
+        _raise_if_interrupted(error)
+        is_explained = isinstance(error, (OSError, Poisoned)) and bool(self.disk.failures)
+        if not is_explained:
+            self._world.checks.violate("a node died", f"{self.id}: {error!r}")
+        self._world.trace.add(f"{self.id} exits: {error!r}")
+        self._end(power=False)
+        self.start_after(self._world.rng.uniform(0.3, 2.0))
+
+    def _emit(self, life: int, peer: str, message: Message) -> None:
+        if self.process is None or life != self.life:
+            self._world.checks.violate("speaks after its end", f"{self.id}: {message!r}")
+        if isinstance(message, PROMISES):
+            self._world.checks.promised_terms[self.disk_id] = message.term
+        self._world.network.emit(self, peer, message)
+
+    def submit(self, command: Command, settle: Callable[[Any], None]) -> None:
+        """Propose `command`; `settle` gets its outcome."""
+        process, life = self.process, self.life
+        assert process is not None
+
+        bodies = command.appends if isinstance(command, Transact) else [command]
+        bodies = [command.append] if isinstance(command, HoldBatch) else bodies
+        size = sum(len(each.body) for each in bodies if isinstance(each, AppendBatch))
+
+        def settled(outcome: Any) -> None:
+            if self.process is None or life != self.life:
+                self._world.checks.violate("answers after its end", f"{self.id}: {outcome!r}")
+            if isinstance(outcome, DiskFull) and not size:
+                self._world.checks.violate("what makes room was refused", f"{self.id}: {command}")
+            settle(outcome)
+
+        try:
+            process.writes.submit(command, size, settled)
+        except Refused as refusal:
+            settled(refusal)
+
+    def run(self, work: Coroutine[Any, Any, None]) -> None:
+        """Run a coroutine in the running process, which may end before it is done."""
+        assert self.process is not None
+        self.process.loop.run(work)
+
+    def _applied(self) -> None:
+        assert self.process is not None
+        self.process.reads.applied()
+
+
+def ignore(accepted: bool) -> None:
+    """Discard whether a hand-over was accepted, so that a step returns None."""
+
+
+def _raise_if_interrupted(error: BaseException) -> None:
+    """Raise Ctrl-C or a test's time limit, which a node caught: neither is a fault of the node."""
+    if not isinstance(error, (Exception, Fatal, Stopped)):
+        raise error

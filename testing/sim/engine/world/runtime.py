@@ -1,0 +1,144 @@
+"""One process's event loop and threads, in virtual time (a `replication.runtime.Runtime`)."""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from functools import partial
+from random import Random
+from typing import Any, Protocol, TypeVar
+
+from cute_logger.replication.runtime.runtime import Done, WorkerThread
+
+from .clock import NodeClock
+from .disk import SimDisk, Stopped
+from .scheduler import Scheduler, Step
+
+T = TypeVar("T")
+
+TIMER_LATE_S = 0.001
+"""The most seconds by which a timer fires late."""
+QUICK_SHARE = 0.5
+"""The chance that the loop waits for a quick job, and the chance that this ends in time."""
+
+
+class Host(Protocol):
+    """The node on which a process runs."""
+
+    life: int
+
+    def enter(self, step: Step, life: int) -> None:
+        """Run `step` in the process of that `life`, unless it is gone; later if it is paused."""
+
+    def stopped_writing(self) -> None:
+        """End the process, which the disk stopped in the middle of a job."""
+
+    def job_failed(self, error: BaseException) -> None:
+        """Judge an error that a job raised, after the loop was told of it."""
+
+
+class SimRuntime:
+    def __init__(
+        self,
+        host: Host,
+        scheduler: Scheduler,
+        clock: NodeClock,
+        disk: SimDisk,
+        rng: Random,
+        *,
+        fsync_s: float,
+        wall_ms: Callable[[], int],
+    ) -> None:
+        self.disk_slow_s = 0.0
+        """The seconds added to every job while the disk is slow."""
+        self.soon: deque[Step] = deque()
+        """The steps that the process takes before anything else happens."""
+        self._host = host
+        self._life = host.life
+        self._scheduler = scheduler
+        self._clock = clock
+        self._disk = disk
+        self._rng = rng
+        self._fsync_s = fsync_s
+        self._wall_ms = wall_ms
+        self._threads: dict[WorkerThread, deque[Step]] = {
+            thread: deque() for thread in WorkerThread
+        }
+
+    def wall_ms(self) -> int:
+        return self._wall_ms()
+
+    def call_soon(self, callback: Step) -> None:
+        self.soon.append(callback)
+
+    def call_at(self, when: float, callback: Step) -> None:
+        late_s = self._rng.random() * TIMER_LATE_S
+        step = partial(self._host.enter, callback, self._life)
+        self._scheduler.at(self._clock.virtual(when) + late_s, step)
+
+    def run(
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
+    ) -> None:
+        waiting = self._threads[thread]
+        waiting.append(partial(self._execute, thread, job, done))
+        if len(waiting) == 1:
+            self._begin(thread)
+
+    def may_wait(self, seconds: float) -> bool:
+        """Decide by chance: `seconds` come from the real clock, and would break determinism."""
+        return self._rng.random() < QUICK_SHARE
+
+    def run_quickly(
+        self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
+    ) -> Future[T] | None:
+        """Run the job now, or later as `run` does; always later if a stop in mid-write is due."""
+        is_quick = not self.disk_slow_s and self._disk.stop_after is None
+        if self._threads[thread] or not is_quick or self._rng.random() >= QUICK_SHARE:
+            self.run(thread, job, done)
+            return None
+        return self._done(job)
+
+    def token(self) -> str:
+        return f"{self._rng.getrandbits(128):032x}"
+
+    def _begin(self, thread: WorkerThread) -> None:
+        step = partial(self._host.enter, self._threads[thread][0], self._life)
+        self._scheduler.after(self._latency(), step)
+
+    def _latency(self) -> float:
+        """Draw half of a job's duration: its effect comes in the middle."""
+        varying_s = -math.log(1.0 - self._rng.random()) * self._fsync_s / 2
+        return 0.0001 + varying_s + self.disk_slow_s / 2
+
+    def _execute(
+        self, thread: WorkerThread, job: Callable[[], Any], done: Callable[[Future[Any]], None]
+    ) -> None:
+        future = self._done(job)
+        if isinstance(future.exception(), Stopped):
+            self._host.stopped_writing()
+            return
+        hand_back = partial(
+            self._host.enter, partial(self._finish, thread, future, done), self._life
+        )
+        self._scheduler.after(self._latency(), hand_back)
+
+    def _done(self, job: Callable[[], Any]) -> Future[Any]:
+        self._disk.is_usable = True
+        try:
+            return Done.of(job)
+        finally:
+            self._disk.is_usable = False
+
+    def _finish(
+        self, thread: WorkerThread, future: Future[Any], done: Callable[[Future[Any]], None]
+    ) -> None:
+        waiting = self._threads[thread]
+        waiting.popleft()
+        if waiting:
+            self._begin(thread)
+        done(future)
+        error = future.exception()
+        if error is not None:
+            self._host.job_failed(error)

@@ -1,0 +1,62 @@
+"""The interface through which checks watch the nodes, and the entries that they apply."""
+
+from __future__ import annotations
+
+from typing import Any, Protocol
+
+from cute_logger.replication.raft.core import RaftCore
+from cute_logger.replication.raft.members import Config
+from cute_logger.replication.state.machine import StateMachine
+
+
+class Watcher(Protocol):
+    """An observer of everything that nodes do; `checks/checks.py` implements it."""
+
+    promised_terms: dict[str, int]
+    """The newest term in which a node has voted or acknowledged entries, by its disk id."""
+
+    def violate(self, kind: str, text: str) -> None:
+        """Report a broken guarantee."""
+
+    def started(self, node_id: str) -> None: ...
+    def look(self, node_id: str, core: RaftCore) -> None:
+        """Check a node after each of its steps."""
+
+    def stamped(self, leader: str, wall_ms: int) -> None:
+        """Check the timestamp that a leader is about to give a command."""
+
+    def settled(self, node_id: str, index: int, config: Config) -> None: ...
+    def applied(
+        self,
+        node_id: str,
+        index: int,
+        term: int,
+        command: memoryview | None,
+        results: list[Any],
+        machine: StateMachine,
+    ) -> None: ...
+
+
+class WatchedMachine:
+    """A state machine wrapper that tells the watcher of every entry and its results."""
+
+    def __init__(self, node_id: str, machine: StateMachine, checks: Watcher) -> None:
+        self._node_id = node_id
+        self._machine = machine
+        self._checks = checks
+
+    @property
+    def applied_index(self) -> int:
+        return self._machine.applied_index
+
+    def ready(self) -> bool:
+        return self._machine.ready()
+
+    def settle(self, index: int, config: Config) -> None:
+        self._machine.settle(index, config)
+        self._checks.settled(self._node_id, index, config)
+
+    def apply(self, index: int, term: int, command: memoryview | None) -> Any:
+        results = self._machine.apply(index, term, command)
+        self._checks.applied(self._node_id, index, term, command, results, self._machine)
+        return results
