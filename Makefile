@@ -4,7 +4,7 @@ PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
 STAMP  := $(VENV)/.installed
-TRIAL   = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m trials
+MODULE  = PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m
 LOADS  := memory catchup backup compaction millions order indexes conditions aggregates jobs sends restarts many tls builds counts floods neighbour far-learner second-site simulation kafka-clients kafka-transactions demo failovers applications
 
 .PHONY: up test test-all lint docs site dist contract screenshots $(LOADS) bench bench-peers bench-small kafka-speed event-stores peers-installed growth profile hours model chaos mutations fuzz clean
@@ -39,56 +39,56 @@ dist: $(STAMP)  ## the packages of a release in dist/, tried in a new environmen
 	$(BIN)/python -m tools.dist
 
 screenshots: $(STAMP)  ## pictures of the page for docs/page.md, of a cluster at work; 7 minutes, needs chromium
-	$(TRIAL).screenshots $(BENCH)
+	$(MODULE) benchmarks.screenshots $(BENCH)
 
-$(LOADS): $(STAMP)  ## one load each, see tests/trials/README.md; BENCH="--quick" tries it, BENCH="--help" lists its options
-	$(TRIAL) $@ $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
+$(LOADS): $(STAMP)  ## one load each, see tests/benchmarks/README.md; BENCH="--quick" tries it, BENCH="--help" lists its options
+	$(MODULE) benchmarks $@ $(if $(RECORDS),--records $(RECORDS)) $(BENCH)
 
 bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BENCH="--quick" 2
-	$(TRIAL).bench $(BENCH)
+	$(MODULE) benchmarks.bench $(BENCH)
 
 bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
 
 bench-peers: peers-installed  ## the same loads on NATS, etcd, RabbitMQ, ZooKeeper; 55 minutes, BENCH="--quick" 8
-	$(TRIAL).peers.peers $(BENCH)
+	$(MODULE) benchmarks.peers.peers $(BENCH)
 
 bench-small: peers-installed  ## single small appends, taking turns with NATS; 9 minutes
-	$(TRIAL) small $(BENCH)
+	$(MODULE) benchmarks small $(BENCH)
 
 kafka-speed: peers-installed  ## batches by librdkafka, taking turns with our client and NATS; BENCH=PATH of rdkafka_performance
-	$(TRIAL) $@ $(BENCH)
+	$(MODULE) benchmarks $@ $(BENCH)
 
 event-stores: peers-installed  ## conditional appends and loads, taking turns with UmaDB and PostgreSQL; 6 minutes
-	$(TRIAL) $@ $(BENCH)
+	$(MODULE) benchmarks $@ $(BENCH)
 
 # The others' clients are installed beside the product in an environment of their own.
 peers-installed:
 	$(PYTHON) -m venv build/bench-venv
 	build/bench-venv/bin/pip install --quiet --disable-pip-version-check \
-		--requirement tests/trials/peers/requirements.txt --editable '.[node]'
+		--requirement tests/benchmarks/peers/requirements.txt --editable '.[node]'
 
 growth: $(STAMP)  ## 1 to 1,000 streams and readers, 3 to 7 nodes, 1 to 64 producers, more kept; 7 minutes, BENCH="--quick" 2
-	$(TRIAL).growth.growth $(BENCH)
+	$(MODULE) benchmarks.growth.growth $(BENCH)
 
 profile: $(STAMP)  ## processor time of a produce and a read, layer by layer; some minutes
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[profile]'
-	$(TRIAL).profile.layers $(BENCH)
+	$(MODULE) benchmarks.profile.layers $(BENCH)
 
 hours: $(STAMP)  ## two hours of mixed load: memory, open files, threads and checkpoint time of each node
-	$(TRIAL).hours $(BENCH)
+	$(MODULE) campaigns.hours $(BENCH)
 
 model: $(STAMP)  ## the whole product against a model, ending in a backup and a restore; BENCH="--minutes 60" (10)
-	PYTHONPATH=$(CURDIR)/tests $(BIN)/python -m model $(BENCH)
+	$(MODULE) model $(BENCH)
 
 chaos: $(STAMP)  ## every kind of fault on real processes, networks and disks, five times each; needs root
-	$(TRIAL).chaos $(BENCH)
+	$(MODULE) campaigns.chaos $(BENCH)
 
 mutations: $(STAMP)  ## every deliberate bug, and how soon the simulator notices it; takes some minutes
-	PYTHONPATH=tests $(BIN)/python -m support.mutations.table
+	$(MODULE) support.mutations.table
 
 contract: $(STAMP)  ## requests made from docs/openapi.json, right and wrong ones, to a real cluster; EXAMPLES (300) of each operation
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[contract]'
-	$(TRIAL).contract --examples $(or $(EXAMPLES),300) $(BENCH)
+	$(MODULE) campaigns.contract --examples $(or $(EXAMPLES),300) $(BENCH)
 
 fuzz: $(STAMP)  ## every parser of foreign bytes, coverage-guided; FUZZ_SECONDS (600) for each
 	$(BIN)/pip install --quiet --disable-pip-version-check --editable '.[fuzz]'

@@ -18,8 +18,8 @@ settings.register_profile(
 settings.load_profile("any machine")
 
 FIRST = (
-    *("model", "sim", "faults", "cluster", "test_packaging.py", "test_site.py", "test_surface.py"),
-    *("examples", "page", "deploy", "testing", "cli"),
+    *("model/", "testing/sim/engine/", "faults/", "cluster/", "test_packaging.py", "test_site.py"),
+    *("test_surface.py", "examples/", "node/ui/", "deploy/", "testing/", "node/cli/"),
 )
 """Folders and files that take long. Begun last, one would keep the other workers waiting."""
 
@@ -47,8 +47,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         beyond = [item for item in items if item.get_closest_marker("beyond_sample")]
         config.hook.pytest_deselected(items=beyond)
         items[:] = [item for item in items if not item.get_closest_marker("beyond_sample")]
-    order = {folder: place for place, folder in enumerate(FIRST)}
-    tests = __file__.removesuffix("conftest.py")
-    items.sort(
-        key=lambda item: order.get(str(item.path).removeprefix(tests).partition("/")[0], len(order))
-    )
+    items.sort(key=_rank)
+
+
+def _rank(item: pytest.Item) -> int:
+    path = str(item.path).removeprefix(__file__.removesuffix("conftest.py"))
+    return next((rank for rank, start in enumerate(FIRST) if path.startswith(start)), len(FIRST))

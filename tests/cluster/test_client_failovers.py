@@ -6,10 +6,10 @@ from functools import partial
 
 import pytest
 
+from campaigns.drills.drilled import drilled
+from campaigns.drills.failovers import numbers
 from cute_logger.testing import CuteCluster
 from support.extent import extent
-from trials.drills.drilled import drilled
-from trials.drills.failovers import numbers
 
 
 @pytest.mark.parametrize("client", ["AsyncClient", "Client"])

@@ -11,10 +11,10 @@ from typing import Any
 import aiohttp
 import pytest
 
+from benchmarks.tools.process_cluster import process_cluster
 from cute_logger import AsyncClient, Forbidden, UnknownStream
 from cute_logger.testing import CuteCluster
 from support.command import cute_here
-from trials.tools.process_cluster import process_cluster
 
 
 async def post(url: str, path: str, token: str | None = None, **record: Any) -> dict[str, Any]:

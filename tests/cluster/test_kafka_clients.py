@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from benchmarks.kafka.clients import MUST_BE_0, available, survive
 from cute_logger.testing import CuteCluster
-from trials.kafka.clients import MUST_BE_0, available, survive
 
 
 def test_nothing_is_lost_or_doubled(cute_cluster: CuteCluster) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from functools import partial
 from pathlib import Path
 
+from campaigns.drills.applications import keep_busy
+from campaigns.drills.drilled import drilled
 from cute_logger.testing import CuteCluster
-from trials.drills.applications import keep_busy
-from trials.drills.drilled import drilled
 
 
 async def test_nothing_is_lost_and_nothing_done_twice(

@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from kafka.admin import KafkaAdminClient
 
+from benchmarks.kafka.clients import NODE_MODULES, available
 from cute_logger.node.kafka.protocol.messages import MESSAGES
 from cute_logger.testing import CuteCluster
-from trials.kafka.clients import NODE_MODULES, available
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = (DOCS / "kafka.md").read_text()

@@ -10,7 +10,7 @@ from support.faults import FAULTS
 from support.tracing import why_not as why_no_tracing
 
 GAP_S_MAX = 60.0
-"""Generous, for a machine with other work; `tests/trials/chaos.py` measures."""
+"""Generous, for a machine with other work; `tests/campaigns/chaos.py` measures."""
 SAMPLE = (
     *("cut off leader", "lose packets", "power off all"),
     *("fail leader's fsync", "hang leader's fsync", "stall followers' fsync"),

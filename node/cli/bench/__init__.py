@@ -1,4 +1,4 @@
-"""Load on a cluster, measured: `cute bench` and the trials in `tests/trials/`.
+"""Load on a cluster, measured: `cute bench` and the benchmarks in `tests/benchmarks/`.
 
     case ──> assignments, one per worker process ──> shares ──> outcome
 

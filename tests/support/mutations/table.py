@@ -19,7 +19,7 @@ HEAD = """\
 Each was put into the product's code, and noticed. Those of the first table were found by simulated
 clusters: the mode's seeds were played from 0 on until one broke a promise. What chance finds too
 rarely has a test of its own, in the second table: a rule that holds, and does not with the bug.
-`make test` repeats the second and a sample of the first (`tests/sim/test_rules.py`,
+`make test` repeats the second and a sample of the first (`tests/testing/sim/engine/test_rules.py`,
 `test_snapshot_rules.py`, `test_mutations.py`).
 """
 

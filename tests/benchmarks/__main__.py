@@ -1,0 +1,117 @@
+"""Put one load on a cluster of its own, and report the figures.
+
+    python -m benchmarks LOAD [--quick] [--help]
+
+The report is printed and written to `build/benchmarks/LOAD.md`, each round's figures to
+`LOAD.json`. Exits 1 if something was lost, or beyond a bound that the load has.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import importlib
+import inspect
+import os
+import shlex
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from benchmarks.tools import machine, report
+from benchmarks.tools.trial import Trial
+
+
+class Load(NamedTuple):
+    module: str
+    """The module with a function of the load's name, which takes a `Trial`. Its other parameters
+    are the options, and its docstring heads the report. Not all modules need the same packages."""
+    quick: str
+    """The options that `--quick` stands for: enough to see that it works, too little to quote."""
+
+
+LOADS = {
+    "memory": Load("benchmarks.loads.volume", "--mib 72"),
+    "catchup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
+    "backup": Load("benchmarks.loads.volume", "--mib 8 --rate 20 --quiet-s 1"),
+    "compaction": Load(
+        "benchmarks.loads.volume", "--records 60000 --keys 100 --segment 1MiB --quiet-s 1"
+    ),
+    "order": Load("benchmarks.loads.order", "--records 20000 --rounds 1 --places 10 --readers 20"),
+    "millions": Load("benchmarks.loads.millions", "--records 20000 --restarts 1 --reads 100"),
+    "indexes": Load(
+        "benchmarks.loads.indexes", "--records 30000 --segment 1MiB --rounds 1 --seconds 0.5"
+    ),
+    "conditions": Load("benchmarks.loads.events", "--records 5000 --rounds 1 --seconds 0.5"),
+    "aggregates": Load("benchmarks.loads.events", "--records 20000 --loads 50 --rounds 1"),
+    "jobs": Load("benchmarks.loads.jobs", "--jobs 20000 --rounds 1"),
+    "sends": Load("benchmarks.loads.appends", "--records 5000 --rounds 1"),
+    "restarts": Load("benchmarks.loads.appends", "--rounds 1 --rate 20 --quiet-s 1"),
+    "many": Load("benchmarks.loads.many", "--rounds 1 --seconds 0.5 --connections 4"),
+    "small": Load("benchmarks.loads.turns", "--rounds 1"),
+    "tls": Load("benchmarks.loads.turns", "--rounds 1"),
+    "builds": Load("benchmarks.loads.builds", "--rounds 1 --only kill"),
+    "counts": Load("benchmarks.loads.counts", "--appends 20 --only frames"),
+    "floods": Load("benchmarks.loads.floods", "--seconds 1 --only 'silence,no certificate'"),
+    "neighbour": Load("benchmarks.loads.neighbour", "--mib 8 --rate 20 --rounds 1"),
+    "far-learner": Load("benchmarks.loads.far_learner", "--rounds 1 --seconds 3 --mb-per-s 1"),
+    "second-site": Load("campaigns.drills.second_site", "--mib 16 --steady-s 2 --cut-s 7"),
+    "simulation": Load("benchmarks.loads.simulation", "--seeds 2 --again 1 --only shop"),
+    "kafka-clients": Load("benchmarks.kafka.clients", "--kills 1 --only aiokafka"),
+    "kafka-speed": Load("benchmarks.kafka.speed", "--rounds 1 --megabytes 1 --seconds 0.5"),
+    "kafka-transactions": Load(
+        "benchmarks.kafka.transactions", "--rounds 1 --megabytes 6 --small 5"
+    ),
+    "event-stores": Load("benchmarks.peers.event_stores", "--rounds 1 --seconds 0.3 --writers 2"),
+    "demo": Load("campaigns.drills.demo", "--kills 1 --lines-per-s 2000"),
+    "failovers": Load("campaigns.drills.failovers", "--kills 1"),
+    "applications": Load("campaigns.drills.applications", "--kills 2 --program-every-s 1"),
+}
+
+
+def function_of(name: str) -> Callable[..., Any]:
+    return getattr(importlib.import_module(LOADS[name].module), name.replace("-", "_"))
+
+
+def parser_of(name: str, function: Callable[..., Any]) -> argparse.ArgumentParser:
+    """Return a parser with an option for each parameter that has a default; others are paths."""
+    parser = argparse.ArgumentParser(f"benchmarks {name}", description=inspect.getdoc(function))
+    for each in [*inspect.signature(function).parameters.values()][1:]:
+        if each.default is each.empty:
+            parser.add_argument(each.name, type=Path)
+        else:
+            report.add_option(parser, each.name, each.default)
+    parser.add_argument("--quick", action="store_true", help=f"the same as {LOADS[name].quick}")
+    report.add_folders(parser)
+    return parser
+
+
+def main(words: list[str]) -> int:
+    if not words or words[0] not in LOADS:
+        print(f"{__doc__}\nLoads: {', '.join(LOADS)}", file=sys.stderr)
+        return 2
+    name, *given = words
+    function = function_of(name)
+    quick = shlex.split(LOADS[name].quick) if "--quick" in given else []
+    options = vars(parser_of(name, function).parse_args([*quick, *given]))
+    data, results, _ = (options.pop(each) for each in ("data", "results", "quick"))
+    busy = os.getloadavg()[0]
+    with report.scratch(data, name) as folder:
+        trial = Trial(folder)
+        if inspect.iscoroutine(running := function(trial, **options)):
+            asyncio.run(running)
+    text = (
+        f"# {name}, {time.strftime('%Y-%m-%d')}\n\n{inspect.getdoc(function)}\n\n"
+        f"{', '.join(f'`{key}={value}`' for key, value in options.items())};"
+        f" {report.described(machine.description())}; load before the start {busy:.1f}.\n\n"
+        + trial.text()
+    )
+    path = report.write(results, name, text, trial.rounds, {})
+    print(f"\n{text}\n{os.path.relpath(path)}")
+    return int(trial.has_failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

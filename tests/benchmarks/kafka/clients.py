@@ -1,0 +1,201 @@
+"""Each of Kafka's clients sends, copies in transactions and consumes while leaders are killed.
+
+A client is a program beside this one, `with_NAME`. It sends the numbers that it reads from its
+standard input to one topic, as an idempotent producer, and says `sent N` once N is acknowledged.
+Of its own, too, are a consumer that copies them to another topic, in transactions, and one that
+says `seen N` of what is there, in a group, and commits. Without transactions it consumes the first
+topic. Clients in Python and Java say `joined 0` when their first consumer gets its partitions.
+Beside their copier an ordinary consumer says `read N` of the first topic.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+from typing import Final
+
+from benchmarks.tools import report
+from benchmarks.tools.trial import Trial
+from cute_logger import Client
+from cute_logger.testing import CuteCluster
+
+FOLDER: Final = Path(__file__).parent
+CLIENTS: Final[Mapping[str, Sequence[str]]] = {
+    # program, script, topic for copies
+    "confluent-kafka": (sys.executable, "with_confluent_kafka.py", "copies"),
+    "aiokafka": (sys.executable, "with_aiokafka.py", "copies"),
+    "kafka-python": (sys.executable, "with_kafka_python.py"),
+    "kafkajs": ("node", "with_kafkajs.js", "copies"),
+    "FastStream": (sys.executable, "with_faststream.py"),
+    "kcat": ("sh", "with_kcat.sh"),
+    "Java": ("java", "with_java.java", "copies"),
+}
+NEEDED: Final[Mapping[str, str]] = {"kafkajs": "npm", "kcat": "kcat"}
+"""Programs that do not come with the Python packages."""
+MUST_BE_0: Final = ("topics with one lost, doubled or moved", "never seen")
+NODE_MODULES: Final = report.BUILD / "node_modules"
+PAUSE_S: Final = 0.01
+"""Between two numbers."""
+PATIENCE_S: Final = 20.0
+"""With a client that sees nothing more."""
+SELDOM_S: Final = 10.0
+"""Between two kills, from which on librdkafka's pause before it connects again does not grow."""
+
+
+class Told:
+    """What a client has said of the numbers."""
+
+    def __init__(self) -> None:
+        self.numbers = Counter[int]()
+        self.longest_gap_s = 0.0
+        self._at: float | None = None
+
+    def hear(self, number: int) -> None:
+        now = time.monotonic()
+        self.numbers[number] += 1
+        self.longest_gap_s = max(self.longest_gap_s, now - (self._at or now))
+        self._at = now
+
+
+class Work:
+    """A client at work, until `finish`."""
+
+    def __init__(self, name: str, cluster: CuteCluster, every_s: float) -> None:
+        program, script, *others = CLIENTS[name]
+        self.topics = [f"{name}-{topic}" for topic in ("numbers", *others)]
+        for topic in self.topics:
+            cluster.client().create_stream(topic)
+        nodes = ",".join(url.removeprefix("http://") for url in cluster.urls)
+        self.sent, self.read, self.seen, self.joined = Told(), Told(), Told(), Told()
+        self.troubles: list[str] = []
+        """What else it said."""
+        self.count = 0
+        often = "yes" if every_s < SELDOM_S else ""
+        self._process = subprocess.Popen(
+            [program, str(FOLDER / script), nodes, *self.topics],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            env=os.environ | {"NODE_PATH": str(NODE_MODULES), "NODES_DIE_OFTEN": often},
+            start_new_session=True,
+        )
+        self._is_over = threading.Event()
+        self._threads = [threading.Thread(target=each) for each in (self._feed, self._hear)]
+        for thread in self._threads:
+            thread.start()
+
+    def _feed(self) -> None:
+        assert self._process.stdin is not None
+        with self._process.stdin as numbers:
+            while not self._is_over.wait(PAUSE_S):
+                numbers.write(f"{self.count:0100}\n")
+                numbers.flush()
+                self.count += 1
+
+    def _hear(self) -> None:
+        assert self._process.stdout is not None
+        with self._process.stdout as lines:
+            for line in lines:
+                word, _, rest = line.partition(" ")
+                if word in ("sent", "read", "seen", "joined"):
+                    getattr(self, word).hear(int(rest))
+                else:
+                    self.troubles.append(line.strip())
+
+    def finish(self) -> None:
+        """Wait until it has seen all, or made no way for a while, and end it."""
+        self._is_over.set()
+        self._threads[0].join()
+        before, deadline = -1, 0.0
+        while len(self.seen.numbers) < self.count and (
+            before != len(self.seen.numbers) or time.monotonic() < deadline
+        ):
+            if before != len(self.seen.numbers):
+                before, deadline = len(self.seen.numbers), time.monotonic() + PATIENCE_S
+            time.sleep(0.05)
+        os.killpg(self._process.pid, signal.SIGKILL)
+        self._process.wait()
+        self._threads[1].join()
+
+    def judge(self, log: Client) -> dict[str, float]:
+        """Return the figures of the report."""
+        wrong = 0
+        for topic in self.topics:
+            records = log.read_iter(topic, consistency="linearizable")
+            values = [int(record.value or b"") for record in records]
+            wrong += values != [*range(self.count)]
+        gap_s = round(self.read.longest_gap_s, 2)
+        read = {"longest without one read, s": gap_s} if self.read.numbers else {}
+        return {
+            "numbers": self.count,
+            "topics with one lost, doubled or moved": wrong,
+            "never seen": self.count - len(self.seen.numbers),
+            "seen again": self.seen.numbers.total() - len(self.seen.numbers),
+            "joined again": max(0, self.joined.numbers.total() - 1),
+            "errors handled": sum(line.startswith("again") for line in self.troubles),
+            "longest without an acknowledgement, s": round(self.sent.longest_gap_s, 2),
+            "longest without one seen, s": round(self.seen.longest_gap_s, 2),
+        } | read
+
+
+def available() -> list[str]:
+    """Return the clients that can be had here: kafkajs by npm, Java's if CLASSPATH has its jar."""
+    names = [name for name in CLIENTS if name not in NEEDED or shutil.which(NEEDED[name])]
+    if "kafka-clients" not in os.environ.get("CLASSPATH", ""):
+        names.remove("Java")
+    if "kafkajs" in names:
+        command = ["npm", "install", "--silent", "--prefix", str(report.BUILD), "kafkajs@2"]
+        subprocess.run(command, check=True)
+    return names
+
+
+def survive(
+    cluster: CuteCluster, names: Sequence[str], *, kills: int, every_s: float
+) -> dict[str, Work]:
+    """Let clients work at the same time while the leader is killed so often; each is back before
+    the next dies.
+    """
+    works = {name: Work(name, cluster, every_s) for name in names}
+    try:
+        until_seen(works.values())
+        for _ in range(kills):
+            due = time.monotonic() + every_s
+            cluster.restart(cluster.kill_leader())
+            time.sleep(max(0.0, due - time.monotonic()))
+    finally:
+        for work in works.values():
+            work.finish()
+    return works
+
+
+def until_seen(works: Iterable[Work]) -> None:
+    """Wait until all consumers are there."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not all(work.seen.numbers for work in works) and time.monotonic() < deadline:
+        time.sleep(0.05)
+
+
+def kafka_clients(trial: Trial, kills: int = 6, every_s: float = 5.0, only: str = "") -> None:
+    """Kafka's clients work side by side while leaders get `kill -9`.
+
+    Each sends 100 numbers a second, copies them in transactions if it has them, and consumes them
+    in a group. No number may be lost, doubled or moved in a topic, and each has to be seen.
+    """
+    names = only.split(",") if only else available()
+    with CuteCluster(trial.folder / "cluster") as cluster:
+        works = survive(cluster, names, kills=kills, every_s=every_s)
+        judged = {name: work.judge(cluster.client()) for name, work in works.items()}
+    for name, found in judged.items():
+        print(*works[name].troubles, sep="\n", file=sys.stderr)
+        trial.note(name, found)
+        for figure in MUST_BE_0:
+            trial.expect(not found[figure], f"{name}, {figure}: {found[figure]}")

@@ -1,0 +1,77 @@
+"""Batches by Kafka's protocol, beside our own client's and NATS."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import time
+from pathlib import Path
+
+from benchmarks.peers.peers import systems_of
+from benchmarks.tools.figures import all_started, run_case
+from benchmarks.tools.systems import CuteByHttp, CuteSystem, System, title_of
+from benchmarks.tools.trial import Trial
+from cute_logger.node.cli.bench.case import Case, Kind
+from cute_logger.node.cli.bench.target import Target
+
+SIZES = (100, 1000)
+MEMBERS = 4
+"""The size of a group that shares a topic with as many partitions."""
+
+
+async def kafka_speed(
+    trial: Trial, program: Path, rounds: int = 5, megabytes: int = 100, seconds: float = 3.0
+) -> None:
+    """Records a second that librdkafka, our Python client and NATS append and read, in turns.
+
+    `program` is librdkafka's `examples/rdkafka_performance`. Each load sends batches to three
+    nodes, and reads them again from the beginning.
+    """
+    os.environ["CUTE_KAFKA_PARTITIONS"] = str(MEMBERS)
+    makers, missing = systems_of(["nats"])
+    makers.remove(CuteByHttp)
+    async with all_started((make() for make in makers), trial.folder) as running:
+        for size in rounds * SIZES:
+            count = megabytes * 1_000_000 // size
+            cases = {
+                f"append {size} B": Case(Kind.PIPELINED, size, seconds=seconds),
+                f"read {size} B": Case(Kind.CATCH_UP, size, records=count),
+            }
+            for system, admin in running:
+                for load, case in cases.items():
+                    outcome = (await run_case(system, admin, case)).outcome
+                    trial.note(title_of(system), {load: outcome.records_per_s})
+            await _by_librdkafka(trial, program.resolve(), *running[0], size, count)
+    trial.compare("librdkafka", title_of(CuteSystem()))
+    for name, why in missing.items():
+        trial.remark(f"Not measured: {name}, {why}.")
+
+
+async def _by_librdkafka(
+    trial: Trial, program: Path, system: System, admin: Target, size: int, count: int
+) -> None:
+    async def run(topic: str, *options: object) -> float:
+        """Return the records a second that one run of the program tells."""
+        nodes = ",".join(url.removeprefix("http://") for url in system.servers)
+        process = await asyncio.create_subprocess_exec(
+            *(program, "-b", nodes, "-t", topic, "-q", *map(str, options)),
+            env=os.environ | {"LD_LIBRARY_PATH": str(program.parent.parent / "src")},
+            stdout=asyncio.subprocess.PIPE,
+            stderr=asyncio.subprocess.STDOUT,
+        )
+        told, _ = await process.communicate()
+        return float(re.findall(rb"(\d+) msgs/s", told)[-1])
+
+    send = ("-P", "-s", size, "-c", count, "-a", -1, "-X", "linger.ms=5")
+    await admin.create("alone")
+    appended = await run("alone", *send)
+    read = await run("alone", "-C", "-p", 0, "-o", "beginning", "-c", count)
+    trial.note("librdkafka", {f"append {size} B": appended, f"read {size} B": read})
+    await admin.remove("alone")
+
+    topic = f"shared-{time.time_ns()}"  # it is made, with its partitions, by its producer
+    await run(topic, *send)
+    share = ("-G", topic, "-o", "beginning", "-c", count // MEMBERS)
+    rates = await asyncio.gather(*(run(topic, *share) for _ in range(MEMBERS)))
+    trial.note(f"librdkafka, {MEMBERS} in a group", {f"read {size} B": sum(rates)})

@@ -1,0 +1,60 @@
+"""Loads of appends alone: as fast as a client takes them, and while nodes are restarted."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+
+from benchmarks.tools.calls import paced, probe
+from benchmarks.tools.process_cluster import process_cluster
+from benchmarks.tools.systems import cute_cluster
+from benchmarks.tools.trial import Trial
+from cute_logger import AsyncClient, Client
+from support.runbooks import Runbook
+
+
+async def sends(trial: Trial, records: int = 200_000, rounds: int = 5) -> None:
+    """Each Python client's `send` is called for records of 100 B, until all are acknowledged."""
+    value = os.urandom(100)
+
+    async def with_asyncio() -> None:
+        async with log.producer("sent") as producer:
+            for _ in range(records):
+                await producer.send(value)
+
+    async def with_threads() -> None:
+        """Blocks the event loop, which has nothing else to do."""
+        with sync_log.producer("sent") as producer:
+            for _ in range(records):
+                producer.send(value)
+
+    async with cute_cluster(trial.folder) as cluster, AsyncClient(cluster.servers) as log:
+        await log.create_stream("sent")
+        with Client(cluster.servers) as sync_log:
+            for name, send in rounds * [("AsyncClient", with_asyncio), ("Client", with_threads)]:
+                began = time.monotonic()
+                await send()
+                trial.note(name, {"records/s": records / (time.monotonic() - began)})
+    trial.compare("Client", "AsyncClient")
+
+
+async def restarts(trial: Trial, rounds: int = 5, rate: float = 200.0, quiet_s: int = 10) -> None:
+    """All nodes are restarted one after the other, by the steps of docs/runbooks/upgrade.md.
+
+    Appends of 1 KB go on at a fixed rate, and none may fail.
+    """
+    async with (
+        process_cluster(trial.folder) as cluster,
+        AsyncClient(cluster.urls) as log,
+        paced(trial, {"appends": (await probe(log), rate)}, quiet_s),
+    ):
+        for name in rounds * [*cluster.http]:
+            book = Runbook("upgrade", cluster, {"n1": name})
+            await book.do()
+            cluster.signal(signal.SIGTERM, name)
+            await asyncio.to_thread(cluster.processes[name].wait, 60)
+            cluster.start(name)
+            await cluster.leader()
+            await book.do()

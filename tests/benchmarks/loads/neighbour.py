@@ -1,0 +1,54 @@
+"""Fsyncs beside somebody who writes a lot to the same disk; no cluster is needed."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import ExitStack
+
+from benchmarks.tools.calls import latencies
+from benchmarks.tools.processes import MIB
+from benchmarks.tools.trial import Trial
+
+FILE_MIB = 64
+WAYS = {"no writer": 0, "syncs at the end": 1 << 30, "syncs each 64 MiB": 64, "syncs each MiB": 1}
+"""The MiB after which the writer syncs; 0: it does not write at all."""
+
+
+def neighbour(trial: Trial, mib: int = 512, rate: float = 100.0, rounds: int = 5) -> None:
+    """An append of 1 KB with its fdatasync, a hundred times a second, as a write-ahead log does.
+
+    Another thread writes files of 64 MiB at `rate` MiB a second, as a node that catches up does,
+    and syncs them as the rows say. The rows take turns.
+    """
+    value = os.urandom(1000)
+    for way, sync_mib in rounds * [*WAYS.items()]:
+        with (
+            tempfile.TemporaryDirectory(dir=trial.folder) as folder,
+            open(f"{folder}/log", "wb", buffering=0) as log,
+            ThreadPoolExecutor() as threads,
+        ):
+            writing, taken = threads.submit(_write_much, folder, mib, rate, sync_mib), []
+            while wait([writing], 0.01).not_done:
+                began = time.perf_counter()
+                log.write(value)
+                os.fdatasync(log)
+                taken.append(time.perf_counter() - began)
+            writing.result()
+        trial.note(way, latencies(taken))
+
+
+def _write_much(folder: str, mib: int, rate: float, sync_mib: int) -> None:
+    piece, began = os.urandom(MIB), time.monotonic()
+    with ExitStack() as stack:
+        for done in range(mib):
+            if done % FILE_MIB == 0:
+                file = stack.enter_context(open(f"{folder}/{done}", "wb", buffering=0))
+                stack.callback(os.fdatasync, file)
+            if sync_mib:
+                file.write(piece)
+                if (done + 1) % sync_mib == 0:
+                    os.fdatasync(file)
+            time.sleep(max(0.0, began + done / rate - time.monotonic()))

@@ -1,0 +1,94 @@
+"""Loads that several clusters take in turns.
+
+What an append takes on each differs by less than a shared machine's speed changes within minutes.
+So all are up at once, the load goes to one after the other for a second or two, in another order
+each round, and ratios are taken within a round.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Mapping
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+from types import SimpleNamespace
+
+from benchmarks.peers.peers import systems_of
+from benchmarks.tools.figures import all_started, run_case
+from benchmarks.tools.systems import ADMIN, System, title_of
+from benchmarks.tools.trial import Trial
+from cute_logger.node.cli.bench.case import Case, Kind
+from cute_logger.node.cli.bench.runner import WORKER
+from cute_logger.node.cli.bench.target import CuteTarget, Target
+from support.disks import Disk, why_not
+
+SINGLE = Case(Kind.ONE_IN_FLIGHT, 1000, seconds=1.2, warm_up_s=0.3)
+PACED = Case(Kind.FIXED_RATE, 1000, seconds=1.2, warm_up_s=0.3, rate=500)
+BATCHES = Case(Kind.PIPELINED, 1000, seconds=2, warm_up_s=0.5)
+DISK_BYTES = 8 << 30
+"""The size of the image with the other file system; it takes only what is written."""
+
+
+async def small(trial: Trial, rounds: int = 15, only: str = "nats") -> None:
+    """Single appends of 1 KB, in turns with other systems: one at a time, and 500 a second.
+
+    On the folder's file system, and for root also on an ext4 with a journal, as distributions make
+    it, in a file on that. CPU is that of all nodes and the client, for a record.
+    """
+    makers, missing = systems_of(only.split(","))
+
+    async def measure(where: str, folder: Path) -> None:
+        async with all_started((make() for make in makers), folder) as running:
+            named = {f"{title_of(system)}, {where}": (system, admin) for system, admin in running}
+            await _take_turns(trial, named, {"one at a time": SINGLE, "500/s": PACED}, rounds)
+
+    await measure("this file system", trial.folder)
+    if reason := why_not():
+        missing["ext4 with a journal"] = reason
+    else:
+        with closing(Disk(trial.folder / "disk", DISK_BYTES, "defaults")) as disk:
+            await measure("ext4 with a journal", disk.root)
+    for name, why in missing.items():
+        trial.remark(f"Not measured: {name}, {why}.")
+
+
+async def tls(trial: Trial, rounds: int = 15) -> None:
+    """Records of 1 KB, singly and in batches, to a cluster with TLS and to one without, in turns.
+
+    CPU is that of all nodes and the client, for a record.
+    """
+    from benchmarks.tools.process_cluster import (
+        process_cluster,  # needs pytest, which `small` lacks
+    )
+
+    running = {}
+    async with AsyncExitStack() as stack:
+        for name in ("TLS", "plain"):
+            started = process_cluster(trial.folder / name, speaks_tls=name == "TLS")
+            cluster = await stack.enter_async_context(started)
+            os.environ |= cluster.variables  # the CA, for the load's processes
+            pids = [process.pid for process in cluster.processes.values()]
+            admin = CuteTarget(cluster.urls, ADMIN)
+            stack.push_async_callback(admin.close)
+            running[name] = SimpleNamespace(servers=cluster.urls, pids=pids, worker=WORKER), admin
+        await _take_turns(trial, running, {"one at a time": SINGLE, "batches": BATCHES}, rounds)
+
+
+async def _take_turns(
+    trial: Trial,
+    running: Mapping[str, tuple[System, Target]],
+    cases: Mapping[str, Case],
+    rounds: int,
+) -> None:
+    """Note a row for each of the running systems, and compare it with the last one."""
+    *others, baseline = running
+    for _ in range(rounds):
+        order = random.sample([*running], len(running))
+        for title, case in cases.items():
+            for name in order:
+                one = await run_case(*running[name], case)
+                trial.expect(not one.outcome.errors, f"{name}: {one.outcome.error}")
+                trial.note(name, {f"{title}, {column}": n for column, n in one.figures().items()})
+    for name in others:
+        trial.compare(name, baseline)

@@ -1,0 +1,132 @@
+"""Pictures for the guides: every view of the page, of a cluster that is at work, for docs/page.md;
+and the page of a drill for docs/failover-tests.md.
+
+    python -m benchmarks.screenshots [--minutes 5]
+
+The charts need some minutes of history. Needs Chromium.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import base64
+import json
+import random
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from cute_logger.client import AsyncClient, Record
+from support.browser import chromium, missing
+from support.command import start_cute
+from support.up import running_up
+
+DOCS: Final = Path(__file__).parents[2] / "docs"
+WIDE: Final = {"width": 1320, "height": 880}
+NARROW: Final = {"width": 390, "height": 844}
+DRILL: Final = {"width": 1160, "height": 450}
+VIEWS: Final = (
+    ("cluster", "", "light", WIDE),
+    ("cluster-dark", "", "dark", WIDE),
+    ("cluster-narrow", "", "dark", NARROW),
+    ("streams", "streams", "light", WIDE),
+    ("record", "streams/orders/4021", "light", WIDE),
+    ("groups", "groups", "dark", WIDE),
+    ("indexes", "indexes", "light", WIDE),
+    ("events", "events", "dark", WIDE),
+)
+SETTLED_MS: Final = 20_000
+"""Growth is known after the second look, which a busy machine gets late."""
+
+
+async def work(log: AsyncClient) -> None:
+    """Fill streams until cancelled."""
+    settings: dict[str, dict[str, str]] = {
+        "clicks": {"retention.bytes": "10GiB"},
+        "invoices": {},
+        "orders": {"retention.ms": "30d"},
+        "users": {"cleanup.policy": "compact"},
+    }
+    for name, config in settings.items():
+        await log.create_stream(name, config)
+    await log.create_index("orders", "by-user", "value:/user")
+    await log.create_index("users", "by-city", "value:/city")
+    async with asyncio.TaskGroup() as group:
+        group.create_task(fill(log, "orders", order, 12, 0.3))
+        group.create_task(fill(log, "clicks", lambda n: f"GET /products/{n % 400}", 40, 0.1))
+        group.create_task(fill(log, "invoices", order, 1, 1.5))
+        group.create_task(fill(log, "users", lambda _: '{"city": "Porto"}', 1, 4))
+        for name, stream, behind in (("billing", "orders", 3), ("reports", "clicks", 9000)):
+            group.create_task(read_on(log, name, stream, behind))
+
+
+def order(number: int) -> str:
+    items = [{"sku": f"A-{number * 7 % 1000:03}", "count": number % 4 + 1}]
+    user = ("alice", "bob", "carol", "dave")[number % 4]
+    return json.dumps({"order": 100_000 + number, "user": user, "items": items, "paid": True})
+
+
+async def fill(
+    log: AsyncClient, stream: str, make: Callable[[int], str], count: int, pause_s: float
+) -> None:
+    number = 0
+    while True:
+        numbers = range(number, number := number + count)
+        await log.produce(stream, [Record(make(n), key=f"c{n % 97}") for n in numbers])
+        await asyncio.sleep(pause_s * random.uniform(0.4, 1.6))
+
+
+async def read_on(log: AsyncClient, group: str, stream: str, behind: int) -> None:
+    while True:
+        info = await log.stream(stream)
+        await log.commit_offset(group, stream, max(0, info.high_watermark - behind))
+        await asyncio.sleep(2)
+
+
+async def take(
+    browser: Any, url: str, name: str, colours: str, size: dict[str, int], wait_ms: int = 0
+) -> None:
+    context = await browser.new_context(viewport=size, color_scheme=colours)
+    tab = await context.new_page()
+    await tab.goto(url)
+    await tab.wait_for_timeout(wait_ms)
+    # A third of what the same picture takes as PNG, which is all that playwright offers.
+    devtools = await context.new_cdp_session(tab)
+    options = {"format": "webp", "quality": 80}
+    picture = await devtools.send("Page.captureScreenshot", options)
+    (DOCS / f"{name}.webp").write_bytes(base64.b64decode(picture["data"]))
+    await context.close()
+
+
+async def drill(browser: Any, folder: Path) -> None:
+    page = folder / "drill.html"
+    options = ("--for", "40s", "--seed", "1", "--html", str(page))
+    await (await start_cute("drill", *options)).communicate()
+    await take(browser, page.as_uri(), "drill", "light", DRILL)
+
+
+async def main(minutes: float) -> None:
+    with tempfile.TemporaryDirectory() as folder:
+        async with running_up(Path(folder)) as up, AsyncClient(up.urls) as log:
+            working = asyncio.create_task(work(log))
+            await asyncio.wait({working}, timeout=minutes * 60)
+            async with chromium() as browser:
+                for name, path, colours, size in VIEWS:
+                    url = f"{up.urls[0]}/#/{path}"
+                    await take(browser, url, f"page/{name}", colours, size, SETTLED_MS)
+            working.cancel()
+            await asyncio.wait({working})
+        async with chromium() as browser:
+            await drill(browser, Path(folder))
+
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--minutes", type=float, default=5, help="of work before the first picture")
+    arguments = parser.parse_args()
+    reason = missing()
+    if reason is not None:
+        parser.error(reason)
+    asyncio.run(main(arguments.minutes))

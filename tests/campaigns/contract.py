@@ -1,0 +1,103 @@
+"""Thousands of requests made from docs/openapi.json, right and wrong ones, to a real cluster: every
+answer has to be one that the document has, for whoever asks.
+
+    python -m campaigns.contract [--examples 300] [--as admin]
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import sys
+import tempfile
+from pathlib import Path
+from typing import Any, Final, get_args
+
+import schemathesis
+
+from cute_logger.client import AsyncClient
+from cute_logger.replication.state.tokens import Role
+from support.up import running_up
+
+TESTS: Final = Path(__file__).parents[1]
+DOCUMENT: Final = TESTS.parent / "docs" / "openapi.json"
+CHECKS: Final = (
+    "status_code_conformance",
+    "content_type_conformance",
+    "response_schema_conformance",
+    "response_headers_conformance",
+)
+CALLERS: Final = ("open", *get_args(Role), "stranger")
+"""Anybody asks a cluster without tokens; then somebody with a token of each role, and with none,
+one that wants tokens.
+"""
+KNOWN: Final = {"stream": "orders", "group": "billing", "index": "by-user", "member": "n9"}
+
+
+@schemathesis.hook
+def map_path_parameters(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Let most requests mean the same things, so that they meet."""
+    for name, known in KNOWN.items():
+        if given and name in given and len(str(given[name])) % 4:
+            given[name] = known
+    return given
+
+
+@schemathesis.hook
+def map_query(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Wait for no record that never comes."""
+    return given and {name: value for name, value in given.items() if name != "wait_ms"}
+
+
+@schemathesis.hook
+def map_headers(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] | None:
+    """Belong to this cluster: whoever does not gets one answer to everything."""
+    return given and {name: value for name, value in given.items() if name != "Cute-Cluster"}
+
+
+async def ask(caller: str, examples: int, folder: Path) -> int:
+    """Make the requests as this caller; return 0 if every answer was right."""
+    secret = folder / "root"
+    secret.touch(mode=0o600)
+    secret.write_text("root-token")
+    guard = {} if caller == "open" else {"CUTE_ROOT_TOKEN_FILE": str(secret)}
+    async with running_up(folder / "data", **guard) as up:
+        headers: tuple[str, ...] = ()
+        if caller in get_args(Role):
+            async with AsyncClient(up.urls, token="root-token") as log:
+                token = await log.create_token("contract", caller)
+            headers = ("--header", f"Authorization: Bearer {token}")
+        process = await asyncio.create_subprocess_exec(
+            *(Path(sys.executable).with_name("schemathesis"), "run", DOCUMENT, *headers),
+            *("--url", up.urls[0], "--phases", "coverage,fuzzing"),
+            *("--max-examples", str(examples), "--checks", ",".join(CHECKS)),
+            *("--request-timeout", "30", "--warnings", "off", "--continue-on-failure"),
+            cwd=folder,
+            env=os.environ | {"PYTHONPATH": str(TESTS), "SCHEMATHESIS_HOOKS": "campaigns.contract"},
+        )
+        failed = await process.wait()
+    # What no handler expected is answered by a problem that the document has, too.
+    for log in (folder / "data").glob("*/node.log"):
+        for line in log.read_text(errors="replace").splitlines():
+            if "request failed" in line:
+                print(line)
+                failed = 1
+    return failed
+
+
+async def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--examples", type=int, default=300, help="of each operation")
+    parser.add_argument("--as", dest="callers", action="append", choices=CALLERS)
+    options = parser.parse_args()
+    failed = 0
+    for caller in options.callers or CALLERS:
+        print(f"\n== {caller}", flush=True)
+        with tempfile.TemporaryDirectory() as folder:
+            failed |= await ask(caller, options.examples, Path(folder))
+    return failed
+
+
+if __name__ == "__main__":
+    sys.exit(asyncio.run(main()))

@@ -1,0 +1,62 @@
+"""Work that has an end, as the workload of a drill (`cute_logger.testing.drill`)."""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable
+from math import inf
+from random import Random
+from statistics import median
+
+from benchmarks.tools.trial import Trial
+from cute_logger.testing import CuteCluster
+from cute_logger.testing.drill.drill import Drill, Report
+from cute_logger.testing.drill.page import VIOLATIONS_SHOWN, found_in_words
+from cute_logger.testing.drill.workload import WorkloadFailed
+
+Figures = dict[str, float]
+Work = Callable[[list[str], Report, asyncio.Event], Awaitable[Figures]]
+"""Works on these nodes until the event, and then finishes. Notes in the report's `seen` what has to
+be in which stream, and returns figures of its own."""
+COUNTED = ("lost", "doubled", "moved")
+
+
+async def drilled(
+    cluster: CuteCluster, work: Work, faults: Iterable[str]
+) -> tuple[Report, Figures]:
+    """Do the faults while the work goes on; return the judged report, and the work's figures."""
+    figures: Figures = {}
+
+    async def workload(*_: object) -> None:
+        is_over = asyncio.Event()
+        working = asyncio.ensure_future(work(cluster.urls, drill.report, is_over))
+        try:
+            await asyncio.wait([working])
+        finally:  # the drill cancels its workload after the last fault, and judges when it is gone
+            is_over.set()
+            try:
+                figures.update(await working)
+            except Exception as error:
+                traceback.print_exc()
+                raise WorkloadFailed(f"{type(error).__name__}: {error}") from error
+
+    drill = Drill(cluster.urls, cluster, workload, Random(), lambda event: print(event.line()))
+    return await drill.run(iter(faults), inf), figures
+
+
+async def note_drill(trial: Trial, name: str, work: Work, faults: Iterable[str]) -> None:
+    """Drill on new nodes, and note the work's figures, the gaps, and what the judge counts."""
+    with CuteCluster(trial.folder / name) as cluster:
+        report, figures = await drilled(cluster, work, faults)
+    kinds = Counter(violation.kind for violation in report.violations)
+    counts = {kind: kinds.pop(kind, 0) for kind in COUNTED} | {"other": kinds.total()}
+    trial.note(name, {"s": report.seconds, **figures, **counts})
+    for fault in dict.fromkeys(event.fault for event in report.events):
+        gaps = [event.gap_s for event in report.events if event.fault == fault]
+        figures = {"times": len(gaps), "median gap s": median(gaps), "longest": max(gaps)}
+        trial.note(f"{name}, {fault}", figures)
+    trial.expect(report.verdict == "PASS", found_in_words(report))
+    for kind, text in report.violations[:VIOLATIONS_SHOWN]:
+        trial.remark(f"{kind}: {text}")

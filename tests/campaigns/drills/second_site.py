@@ -1,0 +1,45 @@
+"""The first site burns down, the second one goes on, and the first comes back."""
+
+from __future__ import annotations
+
+from benchmarks.tools.trial import Trial
+from support.lost_site import Story
+from support.runbooks import Runbook
+from support.two_sites import two_sites
+
+TAKE_OVER_S, WAY_BACK_S = 60.0, 2.0
+"""The longest gaps in appends that are allowed."""
+METRIC_OFF_S = 0.5
+
+
+async def second_site(
+    trial: Trial,
+    round_trip_ms: float = 200.0,
+    mib: int = 256,
+    steady_s: float = 10.0,
+    cut_s: float = 180.0,
+) -> None:
+    """A cut, the fire, the take-over, the return with old disks and the way back, by the runbook.
+
+    Hosts are network namespaces, the line between the sites delays each frame, and a client at the
+    first site appends throughout. The line fails a second before the fire. No acknowledged record
+    may be at two places, and each lost one must be saved from the old folders. There are two runs:
+    the first site keeps its data, or begins empty (and then the cut is short). Needs root.
+    """
+    for row, has_disks in (("keeps its data", True), ("begins empty", False)):
+        folder = trial.folder / row.replace(" ", "-")
+        folder.mkdir()
+        async with two_sites(folder, round_trip_ms / 1000) as sites:
+            story = Story(sites, Runbook("site-lost", sites.cluster))
+            cut = cut_s if has_disks else min(cut_s, 7.0)
+            await story.play(mib=mib, steady_s=steady_s, cut_s=cut, has_disks=has_disks)
+        told = story.figures
+        for name, figure in told.items():
+            trial.note(name, {row: figure})
+        off_s = abs(told["lost, s"] - told["the metric had said, s"])
+        trial.expect(off_s <= METRIC_OFF_S, f"the metric was {off_s:.1f} s off")
+        trial.expect(told["gap at the take-over, s"] <= TAKE_OVER_S, "the take-over was slow")
+        trial.expect(told["gap on the way back, s"] <= WAY_BACK_S, "the way back stopped appends")
+        trial.expect(not told["acknowledged by the old site on its return"], "the fence came late")
+        mib_max = (0.25 if has_disks else 1.5) * mib
+        trial.expect(told["MiB over the line"] <= mib_max, f"too much crossed the line: {row}")
