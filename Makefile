@@ -49,7 +49,7 @@ bench: $(STAMP)  ## produce, read, tail, failover, start, memory; 18 minutes, BE
 
 bench-peers bench-small kafka-speed event-stores: BIN := build/bench-venv/bin
 
-bench-peers: peers-installed  ## the same loads on NATS, etcd, RabbitMQ, ZooKeeper; 55 minutes, BENCH="--quick" 8
+bench-peers: peers-installed  ## the same loads on NATS and etcd; under an hour, BENCH="--quick" some minutes
 	$(MODULE) benchmarks.peers.peers $(BENCH)
 
 bench-small: peers-installed  ## single small appends, taking turns with NATS; 9 minutes

@@ -10,11 +10,11 @@ from __future__ import annotations
 import importlib
 from types import ModuleType
 
-NAMES = ("nats", "etcd", "rabbitmq", "zookeeper")
+NAMES = ("nats", "etcd")
 
 
 def load(name: str) -> ModuleType:
     """Import a peer's module. Raises ImportError if its client is not installed."""
     if name not in NAMES:
-        raise ValueError(f"{name}: one of {', '.join(NAMES)} is wanted")
+        raise ValueError(f"expected one of {', '.join(NAMES)}, got {name}")
     return importlib.import_module(f"{__name__}.{name}")

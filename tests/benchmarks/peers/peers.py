@@ -1,12 +1,12 @@
-"""Measure Cute Logger beside NATS JetStream, etcd, RabbitMQ and ZooKeeper at equal durability.
+"""Measure Cute Logger beside NATS JetStream and etcd at equal durability.
 
     python -m benchmarks.peers.peers [--quick] [--rounds 3] [--seconds 8] [--only PEER …]
 
 Three nodes each on loopback, one system at a time, in turn, again in every round: ratios are taken
 within a round. Every append is fsynced on a majority before it is acknowledged. Clients are the
 ordinary Python ones, and for NATS and etcd also those in Go, which get more out of the servers:
-ratios are to the better of the two. What is not installed is left out, with the reason. Some 55
-minutes, with `--quick` eight. Writes `build/benchmarks/peers.md`, figures as JSON, and plots.
+ratios are to the better of the two. What is not installed is left out, with the reason. Under an
+hour. Writes `build/benchmarks/peers.md`, figures as JSON, and plots.
 """
 
 from __future__ import annotations

@@ -17,4 +17,4 @@ def test_a_missing_package_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert "golang-github-nats-io-go-nats-dev" in (go_worker.why_not("nats", tmp_path) or "")
     (tmp_path / "src" / "github.com/nats-io/nats.go").mkdir(parents=True)
     assert go_worker.why_not("nats", tmp_path) is None
-    assert go_worker.why_not("zookeeper", tmp_path) == "no load worker is written for it"
+    assert go_worker.why_not("postgresql", tmp_path) == "no load worker is written for it"
