@@ -157,7 +157,7 @@ class CuteCluster:
 
     def _harm(self, node: str) -> LocalNode:
         if node not in self._nodes:
-            raise ValueError(f"{node!r} is no node: there are {', '.join(self._nodes)}")
+            raise ValueError(f"unknown node {node!r}: expected one of {', '.join(self._nodes)}")
         self.is_harmed = True
         return self._nodes[node]
 
@@ -182,7 +182,7 @@ class CuteCluster:
                     return leader
             have_ended = with_all and not self._can_have_leader()  # nodes that cannot start
             if have_ended or time.monotonic() > deadline:
-                raise TimeoutError(f"no leader whom all can follow; logs are in {self._folder}")
+                raise TimeoutError(f"nodes did not agree on a leader; logs are in {self._folder}")
             time.sleep(POLL_S)
 
     def _can_have_leader(self) -> bool:

@@ -385,7 +385,7 @@ def check_readable(command: Command) -> None:
     try:
         _decoder.decode(_encoder.encode([command]))
     except msgspec.ValidationError as error:
-        raise InvalidRequest(f"something in it is out of range: {error}") from None
+        raise InvalidRequest(f"a value in the request is out of range: {error}") from None
 
 
 def decode_commands(payload: memoryview) -> list[Command]:
@@ -393,5 +393,5 @@ def decode_commands(payload: memoryview) -> list[Command]:
     try:
         return _decoder.decode(payload)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        reason = "an entry holds no commands, or those of a newer build"
+        reason = "cannot decode the commands of a log entry; a newer build may have written it"
         raise BadEntry(f"{reason}: {error}") from None

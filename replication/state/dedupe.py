@@ -81,7 +81,8 @@ class KeyTable:
         known = self.find(key, log_time)
         if known is not None and known.digest != digest:
             return IdempotencyConflict(
-                "this Idempotency-Key was used for other records", first_offset=known.first_offset
+                "this Idempotency-Key was used for different records",
+                first_offset=known.first_offset,
             )
         return known
 

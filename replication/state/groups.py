@@ -134,7 +134,7 @@ class GroupTable:
                 commit, position.offset, position.metadata
             ):
                 return ConditionFailed(
-                    f"under a lease no offset below the committed {position.offset} is taken",
+                    f"a commit under a lease must not move back from offset {position.offset}",
                     actual=position.offset,
                 )
         if commit.offset > next_offset and not commit.may_be_ahead:
@@ -222,7 +222,9 @@ class GroupTable:
         if lease is None:
             return LeaseLost("this lease has ended", member=None, expires_in_ms=0)
         return LeaseLost(
-            f"the lease is {lease.member}'s", member=lease.member, expires_in_ms=self.left_ms(lease)
+            f"the lease is held by {lease.member}",
+            member=lease.member,
+            expires_in_ms=self.left_ms(lease),
         )
 
     # ---- jobs
@@ -234,7 +236,7 @@ class GroupTable:
         if held is None:
             return None
         left_ms = held.free_at - self.time_ms
-        detail = f"the worker {held.member} has some of its records"
+        detail = f"worker {held.member} holds some of the group's records"
         return LeaseLost(detail, member=held.member, expires_in_ms=left_ms)
 
     def queue(self, group: str, stream: Stream) -> JobQueue | Refused:
@@ -355,7 +357,7 @@ def _goes_back(commit: CommitOffset, offset: int, metadata: str) -> bool:
 
 
 def unknown_group(name: str) -> UnknownGroup:
-    return UnknownGroup(f"there is no group {name}", group=name)
+    return UnknownGroup(f"group {name} does not exist", group=name)
 
 
 def commit_receipt(

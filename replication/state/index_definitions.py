@@ -38,8 +38,8 @@ def refusal_to_replace(
     if known is None or known.on == on:
         return None
     detail = (
-        f"index {name} of {stream} is on {known.on}, not {on}: take another name, or say that it is"
-        " to be replaced"
+        f"index {name} of {stream} is on {known.on}, not {on}: choose another name, or ask to"
+        " replace it"
     )
     return InvalidRequest(detail, field="on")
 

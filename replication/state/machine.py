@@ -335,9 +335,11 @@ class StateMachine:
             there = len(partitions_of(self.streams, command.name))
             if stream.config == command.config and command.partitions in (None, there):
                 return describe(stream), False
-            what = "config" if stream.config != command.config else f"number of partitions, {there}"
+            what = (
+                "config" if stream.config != command.config else f"number of partitions ({there})"
+            )
             return StreamExists(
-                f"stream {command.name} exists with another {what}", stream=command.name
+                f"stream {command.name} exists with a different {what}", stream=command.name
             )
         for number in range(command.partitions or 1):
             self._begin(
@@ -365,7 +367,7 @@ class StateMachine:
         if not names:
             return unknown_stream(command.name)
         if command.partitions < len(names):
-            detail = f"stream {command.name} has {len(names)} partitions, and keeps them"
+            detail = f"stream {command.name} has {len(names)} partitions and cannot have fewer"
             return InvalidRequest(detail, field="partitions")
         config = self.streams[command.name].config
         for number in range(len(names), command.partitions):
@@ -385,7 +387,7 @@ class StateMachine:
         if whole_of(command.name) != command.name:
             return _only_whole(command.name)
         if policy.is_immutable(stream.config):
-            return StreamImmutable(f"stream {command.name} is immutable: it is never deleted")
+            return StreamImmutable(f"stream {command.name} is immutable: it cannot be deleted")
         for name in partitions_of(self.streams, command.name):
             stream = self.streams.pop(name)
             if self.feature_level >= levels.STREAM_EPOCHS:
@@ -407,7 +409,7 @@ class StateMachine:
             return _only_whole(command.name)
         kept = policy.forbidden_change(stream.config, command.changes)
         if kept is not None:
-            detail = f"stream {command.name} is immutable: {kept} stays"
+            detail = f"stream {command.name} is immutable: {kept} cannot be changed"
             return StreamImmutable(detail, field=f"config.{kept}")
         wrong = policy.contradiction({**stream.config, **command.changes})
         if wrong is not None:
@@ -464,7 +466,7 @@ class StateMachine:
         if stream is None or command.stream_id not in (None, stream.id):
             return unknown_stream(command.name)
         if policy.is_immutable(stream.config) and command.before > stream.log_start_offset:
-            return StreamImmutable(f"stream {command.name} is immutable: it keeps its records")
+            return StreamImmutable(f"stream {command.name} is immutable: it cannot be trimmed")
         if command.before > stream.next_offset:
             return BeyondHighWatermark(
                 f"offset {command.before} does not exist yet",
@@ -851,5 +853,5 @@ def jobs_name(group: str, stream: str) -> str:
 
 
 def _only_whole(name: str) -> InvalidRequest:
-    detail = f"{name}: partitions are made, altered and deleted with their stream, {whole_of(name)}"
+    detail = f"{name} is a partition: create, alter or delete its stream {whole_of(name)} instead"
     return InvalidRequest(detail, field="stream")

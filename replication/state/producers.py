@@ -273,7 +273,7 @@ class ProducerTable:
     def _check_same(appended: Appended, digest: bytes, sequence: int) -> Appended | Refused:
         if appended.digest == digest:
             return appended
-        detail = f"sequence {sequence} was used for other records"
+        detail = f"sequence {sequence} was used for different records"
         return IdempotencyConflict(detail, first_offset=appended.first_offset)
 
     def remember(

@@ -202,7 +202,7 @@ class Snapshot:
             log = logs[row.id]
             left = undone(row.compactions, log)
             row = msgspec.structs.replace(row, log=log.to_list(), compactions=left)
-            assert _is_of(row, log), f"the files are not cut as apply decided: {row}"
+            assert _is_of(row, log), f"segment files do not match the applied state: {row}"
             yield _encoder.encode(row)
         for name, keys in self._keys.items():
             for rows in _chunks(keys):
@@ -255,7 +255,7 @@ def restore(sections: Iterable[bytes], machine: StateMachine) -> dict[int, LogSt
             machine.set_feature_level(section.level)
         elif isinstance(section, StreamRow):
             if section.name in machine.streams or section.id in logs:
-                raise BadCheckpoint(f"stream {section.name} is there twice")
+                raise BadCheckpoint(f"stream {section.name} appears twice")
             machine.load_stream(_stream(section, machine.cluster_id), is_side=section.is_side)
             machine.backlog.compactions += [(section.id, run) for run in section.compactions]
             logs[section.id] = _log_state(section)
@@ -285,7 +285,9 @@ def _load_indexes(machine: StateMachine, indexes: IndexRows) -> None:
     for stream, name, number, kind, on in indexes.rows:
         found = machine.streams.get(stream)
         if found is None or name in found.indexes or number >= indexes.next_index_id:
-            raise BadCheckpoint(f"index {name} of {stream} is twice or of no stream")
+            raise BadCheckpoint(
+                f"index {name} of {stream} is a duplicate, or has an invalid stream or id"
+            )
         found.indexes[name] = IndexDefinition(number, kind, on)
 
 
@@ -297,12 +299,12 @@ def _check_names(
     streams = {*keys, *groups.position_table.streams(), *groups.jobs.streams()}
     strays = {name for name in streams - machine.streams.keys() if not is_order(name)}
     if strays:
-        raise BadCheckpoint(f"keys or positions of {min(strays)}, which is no stream")
+        raise BadCheckpoint(f"keys or offsets refer to unknown stream {min(strays)}")
     if not machine.needed_sides() <= machine.sides.keys():
-        raise BadCheckpoint("a link or a transaction lacks its side stream")
+        raise BadCheckpoint("missing staging stream for a segment reference or a transaction")
     names = [row.name for row in producers if row.name is not None]
     if len(set(names)) < len(names):
-        raise BadCheckpoint("two producers have one name")
+        raise BadCheckpoint("duplicate producer name")
 
 
 def decode_section(packed: bytes) -> Section:
@@ -310,7 +312,7 @@ def decode_section(packed: bytes) -> Section:
     try:
         section = _decoder.decode(packed)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        reason = "a section is not understood, a newer build may have written it"
+        reason = "cannot decode a section; a newer build may have written it"
         raise BadCheckpoint(f"{reason}: {error}") from None
     if isinstance(section, StreamRow):
         try:
@@ -338,7 +340,7 @@ def _decoded(sections: Iterable[bytes]) -> Iterator[Section]:
     is_first = True
     for section in map(decode_section, sections):
         if isinstance(section, Meta) != is_first:
-            raise BadCheckpoint("what the checkpoint covers is not said, or twice")
+            raise BadCheckpoint("the checkpoint's metadata section is missing or duplicated")
         is_first = False
         yield section
     if is_first:
@@ -348,9 +350,9 @@ def _decoded(sections: Iterable[bytes]) -> Iterator[Section]:
 def _log_state(row: StreamRow) -> LogState:
     state = LogState.from_list(row.log)
     if not _is_of(row, state):
-        raise BadCheckpoint(f"stream {row.name}: its files are not its segments")
+        raise BadCheckpoint(f"stream {row.name}: its files do not match its segments")
     if state.log_end_offset != row.next_offset or row.log_start_offset > row.next_offset:
-        raise BadCheckpoint(f"stream {row.name}: its files end elsewhere")
+        raise BadCheckpoint(f"stream {row.name}: its files do not match its offsets")
     return state
 
 

@@ -68,11 +68,11 @@ def contradiction(config: StreamConfig) -> tuple[str, str] | None:
     if not is_immutable(config):
         return None
     if compacts(config):
-        return POLICY, "an immutable stream is not compacted"
+        return POLICY, "an immutable stream cannot be compacted"
     for name in RETENTION:
         value = config.get(name, -1)
         if isinstance(value, int) and value >= 0:
-            return name, "an immutable stream keeps all its records"
+            return name, "an immutable stream cannot have a retention limit"
     return None
 
 

@@ -50,7 +50,7 @@ class TokenTable:
         """Add a token and drop the ended ones, so that short-lived tokens need no clean-up."""
         kept = [old for old in self.dump() if old.ends_at is None or old.ends_at > now_ms]
         if any(token.name == old.name or token.digest == old.digest for old in kept):
-            detail = f"name: there is a token {token.name}: revoke it, or take another name"
+            detail = f"name: token {token.name} already exists: revoke it, or choose another name"
             return InvalidRequest(detail, field="name")
         if len(kept) >= LIMITS["tokens"].most_at(feature_level):
             return refusal("tokens", feature_level, {}, kind=InvalidRequest)
@@ -62,7 +62,7 @@ class TokenTable:
             if token.name == name:
                 del self._by_digest[token.digest]
                 return None
-        return UnknownToken(f"there is no token {name}")
+        return UnknownToken(f"token {name} does not exist")
 
     def dump(self) -> list[Token]:
         return list(self._by_digest.values())

@@ -210,14 +210,14 @@ class Trial:
             if sequence == before + 1:
                 return None
             return OutOfOrderSequence(
-                f"producer {producer_id} has to send sequence {before + 1} next",
+                f"producer {producer_id}: expected sequence {before + 1}, got {sequence}",
                 expected=before + 1,
             )
         repeat = self._producers.repeat(append.producer, stream.id, append.digest)
         if isinstance(repeat, Appended):
             # Refused, not answered: only an Idempotency-Key tells whether the rest was done too.
             return IdempotencyConflict(
-                f"sequence {sequence} was appended before", first_offset=repeat.first_offset
+                f"sequence {sequence} was already appended", first_offset=repeat.first_offset
             )
         return repeat
 

@@ -31,7 +31,7 @@ _FAULTS = "\n".join(f"  {name:18}{fault.summary}" for name, fault in FAULTS.item
 
 @click.command(
     epilog=f"""\b
-Faults; those of the last four lines are gentle:
+Faults (the last four are gentle):
 {_FAULTS}
 
 \b
@@ -46,31 +46,31 @@ Examples:
     "period",
     metavar="TIME",
     default="60s",
-    help="Begin no fault after this time.  [default: 60s]",
+    help="Stop injecting faults after this time.  [default: 60s]",
 )
 @click.option(
     "--faults",
     default="all",
     show_default=True,
     metavar="all|LIST",
-    help="Faults, with commas between: done in this order, again and again.",
+    help="Comma-separated faults, injected repeatedly in this order.",
 )
-@click.option("--seed", type=click.IntRange(0), help="Fixes the order of faults, and their nodes.")
+@click.option("--seed", type=click.IntRange(0), help="Seed for the order and targets of faults.")
 @click.option(
     "--workload",
     metavar="MODULE:FUNCTION|COMMAND",
-    help="A function or command that has to survive, beside the drill's own clients.",
+    help="A function or command that must survive the faults; runs alongside the drill's clients.",
 )
 @click.option(
     "--server",
     metavar="URL[,URL…]",
-    help="A cluster that others use: gentle faults alone. Else three local nodes.",
+    help="Use an existing cluster, with gentle faults only.  [default: three local nodes]",
 )
 @click.option(
     "--html",
     metavar="FILE",
     type=click.File("w", encoding="utf-8"),
-    help="Write a page, too.",
+    help="Also write an HTML report.",
 )
 @token_option
 @ca_option
@@ -84,14 +84,14 @@ def drill(
     html: TextIO | None,
     as_json: bool,
 ) -> int:
-    """Have clients work while nodes fail, and check all that the clients were told.
+    """Run clients while nodes fail, and verify every response that they got.
 
-    The last line is PASS, FAIL or VACUOUS: nothing was proven. Exit status 0 for PASS alone.
+    The last line is PASS, FAIL or VACUOUS (nothing was proven). Exit status 0 only for PASS.
 
-    A workload is an `async def` that takes an AsyncClient, whose appends and reads are judged; or a
-    command that finds the nodes in CUTE_SERVER and prints {"stream", "offset", "value"} as a line
-    of JSON for each record acknowledged, of values that do not repeat. It is begun again when it
-    ends; an exception, or an exit status but 0, is a FAIL.
+    A workload is an `async def` that takes an AsyncClient, whose appends and reads are checked; or
+    a command that finds the nodes in CUTE_SERVER and prints {"stream", "offset", "value"} as a line
+    of JSON for each acknowledged record. Its values must be unique. A workload is restarted when it
+    ends; an exception or a non-zero exit status is a FAIL.
     """
     # CUTE_SERVER is not enough: who does harm to a cluster names it.
     server = server or click.get_current_context().find_root().obj
@@ -151,7 +151,7 @@ async def _nodes_of(server: str) -> list[str]:
         nodes = (await client.cluster()).nodes
     if away := [node.id for node in nodes if node.http is None or not node.connected]:
         raise click.ClickException(
-            f"{', '.join(away)} cannot be reached: make the cluster well first"
+            f"{', '.join(away)} cannot be reached: the drill needs a healthy cluster"
         )
     return [node.http for node in nodes if node.http is not None]
 
@@ -168,5 +168,5 @@ def _chosen(faults: str, *, is_gentle: bool) -> list[str]:
     chosen = [name.strip() for name in faults.split(",")]
     for name in chosen:
         if name not in possible:
-            raise click.UsageError(f"--faults: {name!r} is none of {', '.join(possible)}")
+            raise click.UsageError(f"--faults: expected one of {', '.join(possible)}, got {name!r}")
     return chosen

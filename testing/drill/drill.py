@@ -216,7 +216,7 @@ class Drill:
         try:
             await self._load.goes_on(deadline_s=GOES_ON_S)
         except TimeoutError:
-            self._violate("unavailable", f"nobody could write for {GOES_ON_S:g} s after {since}")
+            self._violate("unavailable", f"no write succeeded for {GOES_ON_S:g} s after {since}")
 
     def _violate(self, kind: str, text: str) -> None:
         self.report.violations.append(Violation(kind, text))
@@ -226,7 +226,7 @@ class Drill:
             contents = await self._contents()
         except (CuteError, NotServed, aiohttp.ClientError, TimeoutError) as error:
             text = f"{type(error).__name__}: {error}"
-            self._violate("unavailable", f"what there is in the end cannot be read: {text}")
+            self._violate("unavailable", f"cannot read the final contents: {text}")
         else:
             self.report.violations += judge(self.report.seen, contents, self.report.stream)
 
@@ -254,7 +254,7 @@ class Drill:
 
     def _missing(self) -> str:
         if not self.report.events:
-            return "no fault was done"
+            return "no fault was injected"
         return "no append of the workload was acknowledged" if self._is_idle() else ""
 
 

@@ -90,7 +90,7 @@ async def _restart_by_hand(ground: Ground) -> list[str]:
     """Ask for the node that runs for the longest time, so that all have their turn."""
     nodes = (await ground.admin.cluster()).nodes
     oldest = max(nodes, key=lambda node: node.uptime_ms or 0).id
-    click.echo(f"restart {oldest} now, in order, as `systemctl restart cute` does", err=True)
+    click.echo(f"restart {oldest} now, gracefully, as `systemctl restart cute` does", err=True)
     began = monotonic()
     while True:
         await asyncio.sleep(LOOK_AGAIN_S)
@@ -119,17 +119,17 @@ FAULTS: Final = {
     "kill-all": Fault(_kill_all, "kill -9 all nodes", stops_writes=True),
     "pause-leader": Fault(_to_leader(CuteCluster.pause), "the leader hangs"),
     "pause-follower": Fault(_to_follower(CuteCluster.pause), "a follower hangs"),
-    "cut-off-leader": Fault(_to_leader(_cut_off), "the leader hears no other node"),
-    "cut-off-follower": Fault(_to_follower(_cut_off), "a follower hears no other node"),
-    "restart-leader": Fault(_to_leader(CuteCluster.restart), "the leader is restarted in order"),
+    "cut-off-leader": Fault(_to_leader(_cut_off), "the leader is isolated from other nodes"),
+    "cut-off-follower": Fault(_to_follower(_cut_off), "a follower is isolated from other nodes"),
+    "restart-leader": Fault(_to_leader(CuteCluster.restart), "the leader restarts gracefully"),
     "wipe-follower": Fault(_to_follower(CuteCluster.wipe), "a follower loses its disk"),
     "shift-clock": Fault(_to_leader(_shift_clock), "the leader's clock is an hour ahead"),
-    "transfer": Fault(_transfer, "another node leads", is_gentle=True),
+    "transfer": Fault(_transfer, "leadership moves to another node", is_gentle=True),
     "drain": Fault(_drain, "the leader is drained for a moment", is_gentle=True),
-    "restart-clients": Fault(_restart_clients, "all clients end and begin anew", is_gentle=True),
+    "restart-clients": Fault(_restart_clients, "all clients restart", is_gentle=True),
     "restart-by-hand": Fault(
         _restart_by_hand,
-        "you restart the node that you are told to; only if it is named",
+        "you restart a node when prompted (not included in all)",
         is_gentle=True,
         needs_help=True,
     ),

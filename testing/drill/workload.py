@@ -38,7 +38,7 @@ def workload_of(text: str) -> Workload:
     if not FUNCTION.fullmatch(text):
         words = shlex.split(text)
         if not words or shutil.which(words[0]) is None:
-            raise ValueError(f"{text!r} is neither module:function nor a command that is there")
+            raise ValueError(f"expected module:function or an existing command, got {text!r}")
         return partial(_run_command, words)
     module, _, name = text.partition(":")
     sys.path.insert(0, os.getcwd())
@@ -47,7 +47,7 @@ def workload_of(text: str) -> Workload:
     except (ImportError, AttributeError) as error:
         raise ValueError(f"{text}: {error}") from error
     if not asyncio.iscoroutinefunction(function):
-        raise ValueError(f"{text}: an `async def` is wanted that takes an AsyncClient")
+        raise ValueError(f"{text}: expected an `async def` that takes an AsyncClient")
     return partial(_run_function, function)
 
 

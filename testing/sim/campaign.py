@@ -79,7 +79,7 @@ def confirmed(plan: Plan, first: Outcome) -> Outcome:
     pairs = zip_longest(first.history, second.history, fillvalue="(nothing more)")
     parting = next((f"\n{one}\n{other}" for one, other in pairs if one != other), "")
     reason = (
-        f"two plays of this seed differ ({first.verdict}, then {second.verdict}): a program "
+        f"two runs of this seed differ ({first.verdict}, then {second.verdict}): a program "
         "depends on something that is not simulated, such as a file outside its working folder "
         "or the order of a set of functions, of classes or, before Python 3.12, of tuples with None"
         f"{parting}"

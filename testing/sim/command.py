@@ -70,23 +70,30 @@ Examples:
     "--app",
     metavar="FILE",
     type=click.Path(exists=True, dir_okay=False),
-    help="Run your own programs beside whole nodes: a file with `def simulate(sim)`.",
+    help="Run your own programs against full nodes: a file with `def simulate(sim)`.",
 )
 @click.option(
-    "--seeds", "count", type=click.IntRange(1), default=100, show_default=True, help="How many."
+    "--seeds",
+    "count",
+    type=click.IntRange(1),
+    default=100,
+    show_default=True,
+    help="Number of seeds.",
 )
 @click.option("--first", type=click.IntRange(0), default=0, help="The first seed.")
-@click.option("--seed", type=click.IntRange(0), help="Only this seed.")
+@click.option("--seed", type=click.IntRange(0), help="Run only this seed.")
 @click.option(
     "--mode",
     type=click.Choice(["all", *MODES, WHOLE], case_sensitive=False),
     default="all",
     show_default=True,
-    help="How hostile the world is; all takes them in turn, but for whole: whole nodes with real "
-    "clients, which is played like --app.",
+    help="Fault profile. all cycles through every mode except whole, which runs full nodes with "
+    "real clients, like --app.",
 )
-@click.option("--jobs", type=click.IntRange(1), help="Processes.  [default: one per core]")
-@click.option("--trace", is_flag=True, help="Print everything that happened; with --seed.")
+@click.option(
+    "--jobs", type=click.IntRange(1), help="Number of processes.  [default: one per core]"
+)
+@click.option("--trace", is_flag=True, help="With --seed: print every event.")
 @click.option(
     "--faults", metavar="all|none|LIST", help="With --app: the faults to draw from.  [default: all]"
 )
@@ -94,10 +101,10 @@ Examples:
     "--for",
     "period",
     metavar="TIME",
-    help=f"With --app: begin no fault after this virtual time.  [default: {PERIOD}]",
+    help=f"With --app: stop injecting faults after this virtual time.  [default: {PERIOD}]",
 )
 @click.option("--history", is_flag=True, help="With --app and --seed: print the whole history.")
-@click.option("--keep-going", is_flag=True, help="With --app: count all seeds that fail.")
+@click.option("--keep-going", is_flag=True, help="With --app: continue after a seed fails.")
 @click.option("--json", "as_json", is_flag=True, help="Print machine-readable output.")
 def sim(
     app: str | None,
@@ -113,18 +120,18 @@ def sim(
     keep_going: bool,
     as_json: bool,
 ) -> int:
-    """Simulate whole clusters under faults and check what they promised.
+    """Simulate whole clusters under faults and check their guarantees.
 
-    The same seed is the same run, byte for byte. Exit status 1 if any seed broke a promise. With
+    A seed reproduces its run byte for byte. Exit status 1 if any seed violated a guarantee. With
     --app also 1 if a check failed or nothing happened, and 2 if the file cannot be simulated.
     """
     if (trace or history) and seed is None:
-        raise click.UsageError(f"{'--trace' if trace else '--history'} goes with --seed")
+        raise click.UsageError(f"{'--trace' if trace else '--history'} requires --seed")
     jobs = jobs or os.cpu_count() or 1
     if app is not None or mode == WHOLE:
         if trace or (app is not None and mode != "all"):
             raise click.UsageError(
-                "--mode and --trace do not go with --app: see --faults, --history"
+                "--mode and --trace cannot be used with --app: see --faults, --history"
             )
         seeds = range(first, first + count) if seed is None else range(seed, seed + 1)
         found = play_seeds(_plan(app, faults, period), seeds, jobs, keeps_going=keep_going)
@@ -132,7 +139,7 @@ def sim(
         again += [*(["--faults", faults] if faults else []), *(["--for", period] if period else [])]
         return report(*found, shlex.join(again), history=history, as_json=as_json)
     if faults or period or history or keep_going:
-        raise click.UsageError("--faults, --for, --history and --keep-going go with --app")
+        raise click.UsageError("--faults, --for, --history and --keep-going require --app")
     modes = list(MODES) if mode == "all" else [mode]
     if seed is not None:
         first, count = seed, len(modes)
@@ -154,7 +161,7 @@ def sim(
 def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     for library in ("greenlet",) if app else ("greenlet", "aiokafka"):
         if find_spec(library) is None:
-            raise click.UsageError(f"this needs {library}: install the package with its extra sim")
+            raise click.UsageError(f"missing {library}: install the package with its sim extra")
     try:
         seconds = PERIOD_MS(period or PERIOD) / 1000
     except ValueError as error:
@@ -162,7 +169,9 @@ def _plan(app: str | None, faults: str | None, period: str | None) -> Plan:
     names = []
     for name in map(str.strip, (faults or "all").split(",")):
         if name not in ("all", "none", *FAULTS):
-            raise click.UsageError(f"--faults: {name!r} is none of all, none, {', '.join(FAULTS)}")
+            raise click.UsageError(
+                f"--faults: expected one of all, none, {', '.join(FAULTS)}, got {name!r}"
+            )
         names += {"all": USUAL_FAULTS, "none": []}.get(name, [name])
     if app is None and names == USUAL_FAULTS:
         names = list(FAULTS)  # its clients are made for the lasting faults, too

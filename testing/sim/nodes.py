@@ -41,7 +41,10 @@ DATA: Final = "/var/lib/cute"
 """The data folder on each simulated disk, which begins empty. Only indexes are real files."""
 WRITE_S: Final = 0.0001
 SYNC_S: Final = 0.001
-EXPECTED_ERRORS: Final = ("a snapshot was bad", "an administrative act is missing in _audit")
+EXPECTED_ERRORS: Final = (
+    "fetched snapshot is invalid",
+    "an administrative act is missing in _audit",
+)
 """Errors that a sound node logs under faults; any other one fails the seed."""
 
 

@@ -80,7 +80,7 @@ class Play:
         name = os.path.splitext(os.path.basename(path))[0]
         spec = spec_from_file_location(name, path)
         if spec is None or spec.loader is None:
-            self._end(Verdict.ERROR, f"{path} is no Python file")
+            self._end(Verdict.ERROR, f"{path} is not a Python file")
         module = module_from_spec(spec)
         sys.modules.setdefault(name, module)
         try:
@@ -88,12 +88,17 @@ class Play:
             if not callable(getattr(module, "simulate", None)):
                 self._end(Verdict.ERROR, f"{path} has no function simulate(sim)")
             if inspect.iscoroutinefunction(module.simulate):
-                self._end(Verdict.ERROR, "simulate(sim) is a plain def: give async ones to sim.run")
+                self._end(
+                    Verdict.ERROR, "simulate(sim) must not be async: use sim.run for coroutines"
+                )
             module.simulate(sim)
         except (Exception, SystemExit) as error:
             self._end(Verdict.ERROR, f"the scenario fails{own_line(error)}: {in_words(error)}")
         if unknown := [each for each in sim.faults if each not in FAULTS]:
-            self._end(Verdict.ERROR, f"sim.faults: {unknown[0]!r} is none of {', '.join(FAULTS)}")
+            self._end(
+                Verdict.ERROR,
+                f"sim.faults: expected one of {', '.join(FAULTS)}, got {unknown[0]!r}",
+            )
         if not sim._programs:
             self._end(Verdict.ERROR, "the scenario has no program: call sim.run or sim.program")
         if not sim._always and not sim._eventually:

@@ -34,11 +34,13 @@ class Check:
     def of(cls, function: Callable[..., object]) -> Check:
         """Raise TypeError unless `function` takes a client or nothing."""
         if not callable(function):
-            raise TypeError(f"a check is a function, not {function!r}")
+            raise TypeError(f"a check must be a function, got {function!r}")
         parameters = inspect.signature(function).parameters.values()
         needed = [each for each in parameters if each.default is each.empty]
         if len(needed) > 1:
-            raise TypeError(f"a check takes a client or nothing, not {inspect.signature(function)}")
+            raise TypeError(
+                f"a check must take a client or nothing, got {inspect.signature(function)}"
+            )
         return cls(function, takes_log=bool(needed))
 
     @property
@@ -81,7 +83,7 @@ class Sim:
     def require_tokens(self) -> str:
         """Have the nodes ask for access tokens; return the root token, which checks use too."""
         if kernel.process is not kernel.outside:
-            raise RuntimeError("tokens are required by simulate(sim), before the nodes start")
+            raise RuntimeError("call require_tokens in simulate(sim), before the nodes start")
         return self._cluster.require_tokens()
 
     def run(
@@ -99,7 +101,7 @@ class Sim:
         several copies are `name-1`, `name-2` and so on.
         """
         if not callable(function):
-            raise TypeError(f"sim.run takes a function and its arguments, not {function!r}")
+            raise TypeError(f"sim.run: expected a function and its arguments, got {function!r}")
         self._add(name, partial(call, function, *args), None, copies, crashes)
 
     def program(
@@ -122,7 +124,7 @@ class Sim:
         else:
             argv[0] = os.path.join(self._folder, file)
             if not os.path.isfile(argv[0]):
-                raise FileNotFoundError(f"sim.program: there is no file {argv[0]}")
+                raise FileNotFoundError(f"sim.program: file not found: {argv[0]}")
             if (folder := os.path.dirname(argv[0])) not in sys.path:
                 sys.path.insert(0, folder)
             main = partial(runpy.run_path, argv[0], run_name="__main__")
@@ -168,11 +170,13 @@ class Sim:
         crashes: bool,
     ) -> None:
         if kernel.process is not kernel.outside:
-            raise RuntimeError("programs are declared by simulate(sim), not by other programs")
+            raise RuntimeError("programs must be declared in simulate(sim), not by other programs")
         if not isinstance(name, str):
-            raise TypeError(f"a program's name comes first, not {name!r}")
+            raise TypeError(f"expected a program name as the first argument, got {name!r}")
         if not 1 <= copies <= PROGRAMS_MAX - len(self._programs):
-            raise ValueError(f"copies: at least 1, and {PROGRAMS_MAX} in all, not {copies}")
+            raise ValueError(
+                f"copies: expected at least 1, and at most {PROGRAMS_MAX} in total, got {copies}"
+            )
         for label in [name] if copies == 1 else [f"{name}-{n + 1}" for n in range(copies)]:
             if label.lower() in tcp.machines:
                 raise ValueError(f"the name {label} is taken")

@@ -155,7 +155,9 @@ async def test_a_page_that_is_damaged_on_disk_is_refused_and_logged(
 
     await node.refused("GET", RECORDS, "not_ready")
 
-    (warning,) = (line for line in caplog.records if line.getMessage() == "not mended yet")
+    (warning,) = (
+        line for line in caplog.records if line.getMessage() == "damaged batch not repaired yet"
+    )
     assert warning.path == str(store)
     assert node.context.answers.taken == 0
 

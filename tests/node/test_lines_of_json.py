@@ -156,5 +156,5 @@ async def test_a_stopped_nodes_records_are_exported_also_from_its_log(node: Node
     assert done.stdout == lines
     done = await cute("log", "export", node.config.data, "--stream", "other")
     assert (done.code, done.stdout) == (1, b"")
-    assert "there is no stream other; there are: orders" in done.stderr
+    assert "unknown stream other; known streams: orders" in done.stderr
     await node.recover()

@@ -211,7 +211,7 @@ def test_a_checkpoint_keeps_what_waits_to_be_done(applied: Applied) -> None:
         assert len(other.backlog.compactions) == waiting
         assert other.streams["s"].segments.rows() == machine.streams["s"].segments.rows()
     wrong = LogState(0, 3, ((0, 150), extents[2]), (seam._replace(bridge=DIGEST),))
-    with pytest.raises(AssertionError, match="not cut"):
+    with pytest.raises(AssertionError, match="do not match the applied state"):
         list(snapshot.Snapshot(machine).sections({machine.streams["s"].id: wrong}))
 
 

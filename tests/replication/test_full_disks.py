@@ -197,7 +197,7 @@ async def test_compaction_without_room_waits(
     fill(cluster, left_bytes=2 * MiB)  # enough to begin a pass, not to end it
     change = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": "0"}
     await leader.writes.alter_stream("s", change, timeout_s=60)
-    await until(lambda: "compaction is put off" in caplog.text, "the warning")
+    await until(lambda: "compaction postponed" in caplog.text, "the warning")
 
     for name in cluster.running:
         (cluster.folder_of(name) / "other").unlink()
@@ -215,7 +215,7 @@ async def test_snapshot_without_room_waits(
     await until(lambda: leader._engine.core.journal.base_index > 7, "the log to be dropped")
     fill(cluster, behind)
     await cluster.start(behind)
-    await until(lambda: "a snapshot waits for disk space" in caplog.text, "the warning")
+    await until(lambda: "waiting for disk space to fetch a snapshot" in caplog.text, "the warning")
 
     (cluster.folder_of(behind) / "other").unlink()
     node = cluster.running[behind]

@@ -141,7 +141,7 @@ def test_a_tree_of_other_records_is_not_believed(
     node.open()
     node.settle()
     assert entries(node) == 20
-    assert sum("builds it anew" in record.message for record in caplog.records) == 2
+    assert sum("rebuilding unusable index" in record.message for record in caplog.records) == 2
 
 
 def test_a_short_disk_stops_it_until_there_is_room(node: Indexed) -> None:
@@ -169,7 +169,7 @@ def test_a_full_disk_is_waited_out(
     monkeypatch.setattr(ValueIndex, "add", full)
     node.settle()
     assert node.find("i", ONE) == [1, 6, 11, 16]
-    assert sum("cannot be written" in record.message for record in caplog.records) == 1
+    assert sum("cannot write index" in record.message for record in caplog.records) == 1
     monkeypatch.setattr(ValueIndex, "add", add)
     node.settle()
     assert entries(node) == 20

@@ -61,7 +61,7 @@ def test_a_kill_leaves_remarks_but_no_damage(torn: Path) -> None:
     assert damages == []
     torn_end, behind = remarks
     assert "torn end" in torn_end.reason
-    assert "behind the checkpoint" in behind.reason
+    assert "past the checkpoint" in behind.reason
     assert contents(torn) == before
 
 
@@ -174,7 +174,7 @@ def test_a_damaged_checkpoint_does_not_blame_the_streams(clean: Path) -> None:
     flip(clean / "checkpoint", 30)
     damages, remarks, _ = verify(clean)
     assert [each.path for each in damages] == [str(clean / "checkpoint")]
-    assert "only the checkpoint could say" in remarks[0].reason
+    assert "the checkpoint, which lists the expected files, is unreadable" in remarks[0].reason
 
 
 def test_what_was_set_aside_is_told(clean: Path) -> None:
@@ -230,7 +230,7 @@ class TestStaged:
         self.commit(fetched)
         damages, remarks, verification = verify(fetched)
         assert damages == []
-        assert "the next start puts it in place" in remarks[0].reason
+        assert "the next start installs it" in remarks[0].reason
         assert verification.tally.batches == 60
         for piece in self.pieces(fetched):
             flip(piece, 3000)

@@ -123,7 +123,7 @@ def test_nobody_waits_for_nodes_that_cannot_start(
 
 
 def test_a_name_that_no_node_has(cluster: CuteCluster) -> None:
-    with pytest.raises(ValueError, match="is no node: there are n1, n2, n3"):
+    with pytest.raises(ValueError, match="unknown node 'n4': expected one of n1, n2, n3"):
         cluster.partition("n4")
 
 

@@ -114,7 +114,7 @@ async def test_without_a_fault_nothing_is_proven(cluster: CuteCluster) -> None:
     drill = Drill(cluster.urls, cluster, None, Random(1), lambda event: None)
     report = await drill.run(iter(()), 60)
     assert report.verdict == "VACUOUS"
-    assert "VACUOUS: no fault was done" in page_of(report, "cute drill")
+    assert "VACUOUS: no fault was injected" in page_of(report, "cute drill")
 
 
 @pytest.mark.parametrize("text", ["shop_workloads:is_not_async", "shop_workloads:no", "no:thing"])
@@ -134,7 +134,10 @@ async def test_a_cluster_that_others_use_is_treated_gently(
     server = ("drill", "--server", ",".join(cluster.urls))
     refused = await cute(*server, "--faults", "kill-leader")
     assert refused.code == 2
-    assert "'kill-leader' is none of transfer, drain, restart-clients" in refused.stderr
+    assert (
+        "expected one of transfer, drain, restart-clients, restart-by-hand, got 'kill-leader'"
+        in refused.stderr
+    )
     async with AsyncClient(cluster.urls) as log:
         before = await log.streams()
         page = tmp_path / "drill.html"

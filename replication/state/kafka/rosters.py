@@ -52,8 +52,10 @@ class RosterTable:
             if instance is not None and any(
                 each.instance == instance for each in roster.members.values()
             ):
-                return StaleMember(f"{instance} has joined again since", reason="replaced")
-            return StaleMember(f"{committer.member} is no member of {group}", reason="unknown")
+                return StaleMember(
+                    f"instance {instance} has rejoined as a new member", reason="replaced"
+                )
+            return StaleMember(f"{committer.member} is not a member of {group}", reason="unknown")
         if committer.generation != roster.generation:
             detail = f"the generation of {group} is {roster.generation}"
             return StaleMember(detail, reason="generation")

@@ -162,7 +162,7 @@ class Compactor:
     def _give_up_room(self, now: float) -> None:
         """Remove unfinished segments and begin no pass for a while: trims need the last room."""
         if self._drafts:
-            logger.warning("compaction is put off: the disk is full", extra={"for_s": NO_ROOM_S})
+            logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
             self._look_at = now + NO_ROOM_S
         self._forget_work()
         self._end(*self._drafts)
@@ -283,7 +283,7 @@ class Compactor:
             self._pause_until(clock.now() + WAIT_S)
         elif outcome is Outcome.DIFFERS:
             logger.error(
-                "compaction came to something else than on the leader",
+                "compaction result differs from the leader's",
                 extra={"stream_id": work.stream_id, "reason": f"offset {work.run.base_offset}"},
             )
             self._forget_work()
@@ -413,7 +413,11 @@ class Compactor:
             self._end(draft)
         elif step.run is not None:
             if step.run.size_bytes > POSITION_MAX:
-                logger.warning("a segment does not get smaller", extra={"stream": work.plan.name})
+                logger.warning(
+                    "compacted segment of stream %s exceeds the maximum segment size",
+                    work.plan.name,
+                    extra={"stream": work.plan.name},
+                )
                 self._end(draft)
                 return
             draft.proposed = step.run

@@ -36,7 +36,7 @@ class Outcome(Enum):
     GOES_ON = "goes on"
     WAITS = "the segments are not written yet"
     DONE = "done"
-    DIFFERS = "not what the leader made"
+    DIFFERS = "differs from the leader's result"
 
 
 def or_error(step: Callable[[], T]) -> T | Exception:

@@ -214,7 +214,9 @@ class Persistence:
             self._checkpoint_at = clock.now() + self._limits.checkpoint_s
             self._forget_log()
         else:
-            logger.warning("no room for a checkpoint", extra={"again_in_s": CHECKPOINT_AGAIN_S})
+            logger.warning(
+                "not enough disk space for a checkpoint", extra={"again_in_s": CHECKPOINT_AGAIN_S}
+            )
             self._machine.backlog.deleted += deleted
             self._no_checkpoint_until = clock.now() + CHECKPOINT_AGAIN_S
         then()

@@ -308,7 +308,7 @@ def check_order_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know the one order (feature level 6)."""
     if machine.feature_level < levels.GLOBAL_ORDER:
         raise NotReady(
-            "a member of the cluster runs an older build, which does not keep the one order"
+            "a member of the cluster runs an older build, which does not support the global order"
         )
 
 

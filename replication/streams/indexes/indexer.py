@@ -191,7 +191,8 @@ class Indexer:
         self._is_busy = False
         if (error := done.exception()) is not None:
             logger.warning(
-                "the indexes cannot be looked at",
+                "cannot scan the index folder: %s",
+                error,
                 extra={"reason": str(error), "again_in_s": AGAIN_S},
             )
             self._seen = -1
@@ -390,7 +391,9 @@ class Indexer:
         if content.ref not in self._complained:
             self._complained.add(content.ref)
             logger.warning(
-                "an index cannot be written", extra={"reason": str(error), "again_in_s": AGAIN_S}
+                "cannot write index %s of stream %s: %s",
+                *(content.name, content.stream.name, error),
+                extra={"reason": str(error), "again_in_s": AGAIN_S},
             )
 
     def _rest(self, pause_s: float) -> None:

@@ -131,13 +131,13 @@ class TreeContent:
             )
         if self.tree is None:
             if self.through > end:
-                return self._begin_anew("it covers more than the stream has")
+                return self._begin_anew("it extends past the end of the stream")
             if self.through <= start or self._witness is None:
                 self.tree = self._opened
             else:
                 return Read(self.through - 1, self.through)
         if not self.tree.is_open:
-            return self._begin_anew("its file could not be opened again")
+            return self._begin_anew("its file could not be reopened")
         if self.tree.through != self.through:  # `replace_with` has raised after the rename
             self.was_replaced()
         if self.reached < start:
@@ -182,7 +182,8 @@ class TreeContent:
 
     def _begin_anew(self, reason: str) -> Do:
         logger.warning(
-            "an index is not usable, builds it anew",
+            "rebuilding unusable index %s of stream %s: %s",
+            *(self.name, self.stream.name, reason),
             extra={"stream": self.stream.name, "index": self.name, "reason": reason},
         )
         self.forget()

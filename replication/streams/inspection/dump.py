@@ -178,7 +178,7 @@ class Dump:
         for name in selection.streams:
             if name not in by_name:
                 known = [*named, *(str(number) for number in found if number not in self._rows)]
-                raise UnknownName(f"there is no stream {name}; there are: {', '.join(known)}")
+                raise UnknownName(f"unknown stream {name}; known streams: {', '.join(known)}")
         return sorted({by_name[name] for name in selection.streams})
 
     def _stream(self, number: int) -> Iterator[Row]:
@@ -245,7 +245,7 @@ def summary(payload: bytes) -> Row:
         if kind == COMMAND:
             return {"commands": [_command(command) for command in decode_commands(body)]}
     except BadEntry as error:
-        return {"commands": [f"not understood: {error}"]}
+        return {"commands": [f"cannot decode: {error}"]}
     return {"commands": [f"unknown kind {kind.hex()}"]}
 
 

@@ -47,7 +47,7 @@ def records(
             newest.setdefault(stream_id, []).extend(b for run in unwritten.runs for b in run)
     if name not in machine.streams:
         known = ", ".join(sorted(machine.streams))
-        raise UnknownName(f"there is no stream {name}; there are: {known}")
+        raise UnknownName(f"unknown stream {name}; known streams: {known}")
 
     def batches_of(stream_id: int, segment: int = 0) -> Iterator[Batch]:
         """Yield a stream's batches; those of the files from the segment at that offset on."""

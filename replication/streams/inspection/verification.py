@@ -98,7 +98,7 @@ class Verification:
             return own
         fetched = self._read_checkpoint(own_path + FETCHED)
         fetched.is_fetched = True
-        reason = "a fetched snapshot is complete: the next start puts it in place"
+        reason = "a fetched snapshot is complete: the next start installs it"
         remark = Finding(fetched.path, 0, reason, is_damage=False)
         fetched.findings = [*own.findings, remark, *fetched.findings]
         return fetched
@@ -122,10 +122,10 @@ class Verification:
                 elif isinstance(row, Meta):
                     checkpointed.meta = row
             except BadCheckpoint as error:
-                reason = f"a section that this version does not understand: {error}"
+                reason = f"this version cannot decode a section: {error}"
                 checkpointed.findings.append(Finding(path, position, reason))
         if checkpointed.meta is None:
-            checkpointed.findings.append(Finding(path, 0, "it does not say what it covers"))
+            checkpointed.findings.append(Finding(path, 0, "the metadata section is missing"))
         return checkpointed
 
     # ---- the write-ahead log
@@ -158,7 +158,7 @@ class Verification:
             reason = f"entries {after + 1} to {image.base_index} are missing"
             yield Finding(folder.wal_folder, 0, reason, index=after + 1)
         elif image.last_index < after or image.runs.term_at(after) != term:
-            reason = f"it does not hold entry {after}, which the checkpoint covers: begun anew"
+            reason = f"entry {after} is in the checkpoint but not in this log, which will be reset"
             yield Finding(folder.wal_folder, 0, reason, is_damage=False, index=after)
 
     # ---- the streams' segments
@@ -178,10 +178,10 @@ class Verification:
         last = state.segments[-1]
         path = store_path(self._folder.stream_folder(row.id), *state.names()[-1])
         if scan.next_offset != row.next_offset or scan.next_offset != state.log_end_offset:
-            reason = f"it ends at offset {scan.next_offset}, by the checkpoint at {row.next_offset}"
+            reason = f"ends at offset {scan.next_offset}, the checkpoint expects {row.next_offset}"
             yield Finding(path, last[1], reason, offset=scan.next_offset)
         elif scan.digest != row.chain:
-            reason = "the chain of digests ends otherwise than the checkpoint says"
+            reason = "the last chain digest does not match the checkpoint"
             yield Finding(path, last[1], reason, offset=scan.next_offset)
 
     def _verify_segment(
@@ -210,7 +210,7 @@ class Verification:
             index.end()
         if index.fault is not None:
             # The active segment's index is never synced: after a power loss it may be anything.
-            reason = f"{index.fault}; derived, it is built anew by itself"
+            reason = f"{index.fault}; the index is rebuilt automatically"
             yield Finding(index.path, index.position, reason, is_damage=is_sealed)
 
     def _parts(self, stream_folder: str, wanted: SegmentName, size: int) -> list[FilePart]:
@@ -238,7 +238,7 @@ class Verification:
             checkpoint.read(folder.files, fetching)
             reason = "complete"
         except Damaged as error:
-            reason = f"not complete, or bad: byte {error.position}, {error.reason}"
+            reason = f"incomplete or corrupt: byte {error.position}, {error.reason}"
         reason = f"a snapshot was being fetched; its checkpoint is {reason}"
         yield Finding(fetching, 0, reason, is_damage=False)
         for stream_folder, name in self._stream_files():
@@ -261,7 +261,7 @@ class Verification:
         """Report the bytes and files beyond the checkpoint, all streams in one remark."""
         folder = self._folder
         if not self._checkpointed.is_readable:
-            reason = "not looked at: what should be there, only the checkpoint could say"
+            reason = "not verified: the checkpoint, which lists the expected files, is unreadable"
             yield Finding(folder.streams_folder, 0, reason, is_damage=False)
             return
         checkpointed = {
@@ -277,8 +277,8 @@ class Verification:
         ]
         behind = [size for size in surplus if size > 0]
         if behind and not self._checkpointed.is_fetched:
-            reason = f"{sum(behind)} bytes in {len(behind)} files are behind the checkpoint: the"
-            reason += " next start cuts them, what was acknowledged is in the write-ahead log"
+            reason = f"{sum(behind)} bytes in {len(behind)} files are past the checkpoint: the"
+            reason += " next start truncates them; acknowledged records are in the write-ahead log"
             yield Finding(folder.streams_folder, 0, reason, is_damage=False)
 
     def _stream_files(self) -> Iterator[tuple[str, str]]:

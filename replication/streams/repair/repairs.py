@@ -120,7 +120,7 @@ class Repairs:
         if pending is None and len(self._pending) < PENDING_MAX:
             pending = PendingRepair(stream_id, damage)
             self._pending[pending.key] = pending
-            logger.warning("damaged", extra=pending.facts())
+            logger.warning("damaged batch", extra=pending.facts())
         return pending
 
     def is_damaged(self, stream_id: int, offset: int) -> bool:
@@ -200,7 +200,7 @@ class Repairs:
                 self._repaired(pending, repaired)
                 return
             facts = {**pending.facts(), "peer": peer, "refused": repaired.refused}
-            logger.warning("a bad copy", extra=facts)
+            logger.warning("rejected a peer's copy of a damaged batch", extra=facts)
             pending.copies[peer] = UNFIT
         self._put_off(pending)
 
@@ -234,7 +234,7 @@ class Repairs:
             self._go_on(pending, damage)
             return
         else:
-            self._end(pending, "mended")
+            self._end(pending, "repaired a damaged batch")
         if damage is not None:
             self.report(pending.stream_id, damage)
 
@@ -257,7 +257,7 @@ class Repairs:
         pending.again_at = clock.now() + pause_s
         if pending.failures == 1:
             facts = {**pending.facts(), "again_in_s": pause_s, "copies": pending.copies}
-            logger.warning("not mended yet", extra=facts)
+            logger.warning("damaged batch not repaired yet", extra=facts)
         self._answer(pending, False)
 
     def _answer(self, pending: PendingRepair, is_repaired: bool) -> None:

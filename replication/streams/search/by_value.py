@@ -202,7 +202,7 @@ class ValueSearch(Scan):
         while self._end - max(self._covered(), self.stream.log_start_offset) > TAIL_RECORDS_MAX:
             if self._tree is None or waited_s >= TAIL_WAIT_S:
                 raise NotReady(
-                    "the index covers too little yet for an answer in order of value",
+                    "the index is too far behind to return results ordered by value",
                     covered=self._covered(),
                     high_watermark=self._end,
                 )
@@ -222,7 +222,7 @@ class ValueSearch(Scan):
                     hits.append(Hit(value, record.offset))
             if at is not None and self._left_bytes < -3 * SCAN_BYTES:
                 self._hurry_tree()
-                raise NotReady("the index covers too little yet for an answer in order of value")
+                raise NotReady("the index is too far behind to return results ordered by value")
         return hits
 
 

@@ -74,11 +74,11 @@ def unpack_cursor(text: str) -> Cursor:
     """Decode a cursor. Raises BadSearch for anything that `pack_cursor` did not make."""
     try:
         if not _TEXT.fullmatch(text):
-            raise ValueError("other characters, or too long")
+            raise ValueError("invalid characters, or too long")
         packed = base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
         cursor = msgspec.msgpack.decode(packed, type=Cursor)
     except (msgspec.MsgspecError, ValueError, binascii.Error):
-        raise BadSearch("cursor: this is none of ours", field="cursor") from None
+        raise BadSearch("cursor: invalid cursor", field="cursor") from None
     if cursor.version != _VERSION:
-        raise BadSearch("cursor: another version's", field="cursor")
+        raise BadSearch("cursor: unsupported cursor version", field="cursor")
     return cursor

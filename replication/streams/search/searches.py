@@ -75,7 +75,7 @@ class Searches:
         definition = definition_of(stream, index)
         terms = Terms(asked, find_source(definition.on))
         if definition.kind == BLOOM and terms.eq is None:
-            raise BadSearch("eq: a bloom index finds nothing else", field="eq")
+            raise BadSearch("eq: a bloom index supports only equality searches", field="eq")
         digest = asked.digest()
         at = None if cursor is None else checked_cursor(cursor, stream, definition.id, digest)
         page, end = Page(limit, bytes_max), stream.next_offset
@@ -129,7 +129,7 @@ class Searches:
             if search.page.records:
                 return _kept(search.page.records[0])
             if clock.now() > deadline:
-                raise NotReady("no record of the key yet; with a btree index on key it is found")
+                raise NotReady("timed out scanning for the key; create a btree index on key")
         raise UnknownKey("no record has this key")
 
     async def of_key(
@@ -260,7 +260,8 @@ class Searches:
             self._warned.add(stream)
             remedy = f"cute index create {stream.name} by-key key"
             logger.warning(
-                "a stream is read by key but has no btree index on keys, so it is scanned",
+                "stream %s is read by key but has no btree index on keys, so it is scanned",
+                stream.name,
                 extra={"stream": stream.name, "remedy": remedy},
             )
 
@@ -325,7 +326,9 @@ def checked_cursor(text: str, stream: Stream, index_id: int, digest: bytes) -> C
     """Decode a cursor. Raises BadSearch unless it belongs to this stream, index and search."""
     cursor = unpack_cursor(text)
     if cursor.stream_id != stream.id or cursor.index_id != index_id:
-        raise BadSearch("cursor: the index has been defined anew since", field="cursor")
+        raise BadSearch(
+            "cursor: the stream or index has been recreated since it was issued", field="cursor"
+        )
     if cursor.digest != digest:
         raise BadSearch("cursor: it belongs to another search", field="cursor")
     return cursor

@@ -117,10 +117,10 @@ def parsed(term: bytes, type_: TermType, source: Source) -> Value:
     value = parse_literal(term)
     if value == text(term):
         raise BadSearch(
-            "type: this term is no number, text, true, false or null in JSON", field="type"
+            "type: expected the term to be a JSON number, string, true, false or null", field="type"
         )
     if not source.is_json and value.rank != TEXT:
-        raise BadSearch("type: keys and headers are texts", field="type")
+        raise BadSearch("type: keys and headers can only be searched as text", field="type")
     return value
 
 
@@ -128,10 +128,12 @@ def _check(asked: Asked) -> None:
     ranges = asked.ge is not None or asked.lt is not None
     given = [asked.eq is not None, asked.prefix is not None, ranges]
     if not any(given):
-        raise BadSearch("eq: this parameter is needed, or ge, lt or prefix", field="eq")
+        raise BadSearch("eq: missing parameter: specify eq, ge, lt or prefix", field="eq")
     if sum(given) > 1:
         field = "prefix" if asked.prefix is not None else "eq"
-        raise BadSearch(f"{field}: eq, prefix, and ge with lt exclude each other", field=field)
+        raise BadSearch(
+            f"{field}: eq, prefix and a range (ge, lt) are mutually exclusive", field=field
+        )
 
 
 def _ranks_like(value: Value) -> range:

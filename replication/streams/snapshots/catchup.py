@@ -90,7 +90,7 @@ class Catchup:
         if self._fetcher.is_busy and leader == self._leader and same:
             self._go_on(offer)
             return
-        logger.info("fetches a snapshot", extra={"leader": leader, "index": offer.index})
+        logger.info("fetching a snapshot", extra={"leader": leader, "index": offer.index})
         self._leader, self._offer = leader, offer
         self._fetcher.begin(self._fetch(offer))
 
@@ -151,7 +151,9 @@ class Catchup:
     def _room_for(self, size: int) -> Steps:
         """Wait until the disk has room for `size` more bytes."""
         if size > self._room_bytes():
-            logger.warning("a snapshot waits for disk space", extra={"needed_bytes": size})
+            logger.warning(
+                "waiting for disk space to fetch a snapshot", extra={"needed_bytes": size}
+            )
         while size > self._room_bytes():
             yield Pause(clock.now() + WAIT_S)
 
@@ -198,7 +200,7 @@ class Catchup:
 
         result = yield judged
         if isinstance(result, BadSnapshot):
-            logger.error("a snapshot was bad", extra={"reason": str(result)})
+            logger.error("fetched snapshot is invalid", extra={"reason": str(result)})
             self._neighbours = None  # one of them may be the cause
             raise GiveUp
         return result

@@ -191,32 +191,36 @@ class Staging:
     def _verify_piece(self, piece: Piece, chain: bytes | None, due: int) -> tuple[bytes, int]:
         """Verify a piece, and return the chain digest and offset of the batch after it."""
         path = self._path(piece)
-        assert path in self._sure, "nobody has settled it"
+        assert path in self._sure, "the piece has not been prepared"
         store = Store.open(self._files, path, is_durable=True)
         try:
             if store.size > piece.end - piece.start:
                 store.cut(piece.end - piece.start)
             if store.size < piece.end - piece.start:
-                raise BadSnapshot(f"{path}: {store.size} bytes are too few")
+                raise BadSnapshot(
+                    f"{path}: expected {piece.end - piece.start} bytes, got {store.size}"
+                )
             for batches in store.scan(0, _COPY_BYTES):
                 for batch in batches:
                     # A log that begins with a trim has no known digest before its first batch.
                     linked = chain is None or batch.chain == chain
                     if batch.base_offset != due or not linked:
-                        raise BadSnapshot(f"{path}: batch {batch.base_offset} does not follow")
+                        raise BadSnapshot(
+                            f"{path}: batch {batch.base_offset} does not follow the previous one"
+                        )
                     chain, due = batch.digest(), batch.next_offset
             store.sync()
         except CorruptBatch as error:
             raise BadSnapshot(str(error)) from error
         finally:
             store.close()
-        assert chain is not None, "a piece is not empty"
+        assert chain is not None, "a piece must not be empty"
         if piece.seam is None:
             if piece.digest not in (None, chain):
-                raise BadSnapshot(f"{path}: its last batch is not the stream's")
+                raise BadSnapshot(f"{path}: its last batch does not match the stream's digest")
             return chain, due
         if chain != piece.seam.digest:
-            raise BadSnapshot(f"{path}: not what compaction made")
+            raise BadSnapshot(f"{path}: does not match the digest of the compacted segment")
         return piece.seam.bridge, due
 
 

@@ -118,7 +118,7 @@ def test_a_choice_that_means_nothing_is_refused(capsys: pytest.CaptureFixture[st
     clean = str(COMMITTED / "v1-clean")
     assert cute("dump", clean, "--from", "10") == 2
     assert cute("dump", clean, "--stream", "nobody") == 1
-    assert "there is no stream nobody; there are: orders, empty" in capsys.readouterr().err
+    assert "unknown stream nobody; known streams: orders, empty" in capsys.readouterr().err
 
 
 def test_without_json_a_row_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:

@@ -98,13 +98,13 @@ def test_the_synchronous_client_works(outcomes: Outcomes, name: str) -> None:
         ("subprocess", Verdict.ERROR, "app at cases.py:"),
         ("alarm", Verdict.ERROR, "alarms are not simulated"),
         ("other_process", Verdict.ERROR, "signals to other processes"),
-        ("unknown_fault", Verdict.ERROR, "'flood' is none of kill-leader"),
+        ("unknown_fault", Verdict.ERROR, "lose-node, got 'flood'"),
         ("c_library", Verdict.ERROR, "psycopg opens real sockets: keep the table in sqlite3"),
         ("waiting_scenario", Verdict.ERROR, "only programs can wait"),
         ("no_program", Verdict.ERROR, "the scenario has no program"),
         ("name_twice", Verdict.ERROR, "the name n1 is taken"),
-        ("no_function", Verdict.ERROR, "sim.run takes a function"),
-        ("no_file", Verdict.ERROR, "there is no file"),
+        ("no_function", Verdict.ERROR, "sim.run: expected a function"),
+        ("no_file", Verdict.ERROR, "file not found"),
     ],
 )
 def test_a_seed_says_why_it_does_not_pass(

@@ -67,7 +67,7 @@ def simulate(sim):
     options = ("--seeds", "2", "--jobs", "1", "--faults", "none", "--for", "1s")
     done = await cute_here("sim", "--app", str(scenario), *options)
     assert done.code == 2
-    assert "two plays of this seed differ" in done.stdout.decode()
+    assert "two runs of this seed differ" in done.stdout.decode()
     assert "produce('plays', 'play " in done.stdout.decode().splitlines()[-2]
 
 
