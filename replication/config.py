@@ -33,11 +33,11 @@ class Timing:
 
     def __post_init__(self) -> None:
         if not 0 < 3 * self.append_period_s < self.election_timeout_s_min:
-            raise ValueError("election_timeout_s_min must be over 3 × append_period_s")
+            raise ValueError("election_timeout_s_min must exceed 3 × append_period_s")
         if self.election_timeout_s_max <= self.election_timeout_s_min:
-            raise ValueError("election_timeout_s_max must be over election_timeout_s_min")
+            raise ValueError("election_timeout_s_max must exceed election_timeout_s_min")
         if self.check_quorum_s <= self.append_period_s:
-            raise ValueError("check_quorum_s must be over append_period_s")
+            raise ValueError("check_quorum_s must exceed append_period_s")
 
 
 @dataclass(slots=True)

@@ -146,7 +146,7 @@ class UnknownStream(Refused):
 
 
 def unknown_stream(name: str) -> UnknownStream:
-    return UnknownStream(f"there is no stream {name}", stream=name)
+    return UnknownStream(f"stream {name} does not exist", stream=name)
 
 
 class StreamReplaced(Refused):
@@ -157,8 +157,8 @@ class StreamReplaced(Refused):
 
 def stream_replaced(name: str, wanted: str | None, found: str) -> StreamReplaced:
     return StreamReplaced(
-        f"stream {name} is another one now: if it was created again, groups start at its first"
-        " record; if it was restored, it may lack the newest records, and groups keep their places",
+        f"stream {name} was replaced: if it was recreated, groups start at its first record;"
+        " if it was restored, the newest records may be missing and groups keep their offsets",
         stream=name,
         stream_id=wanted,
         id=found,
@@ -170,7 +170,7 @@ def fenced(producer_id: int, epoch: int) -> ProducerFenced:
 
 
 def out_of_order(producer_id: int, expected: int) -> OutOfOrderSequence:
-    detail = f"producer {producer_id} has to send sequence {expected} next"
+    detail = f"out-of-order sequence from producer {producer_id}: expected {expected}"
     return OutOfOrderSequence(detail, expected=expected)
 
 

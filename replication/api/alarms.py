@@ -73,7 +73,9 @@ def troubles(status: ClusterStatus) -> Iterator[Trouble]:
         yield Trouble("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
         return
     for name, cluster_id in status.other_clusters.items():
-        yield Trouble("a node is of another cluster", "two-clusters", {"cluster": cluster_id}, name)
+        yield Trouble(
+            "a node belongs to another cluster", "two-clusters", {"cluster": cluster_id}, name
+        )
     nodes = {node.id: node for node in status.nodes}
     me, leader = nodes.get(status.node), nodes.get(status.leader or "")
     if leader is None and status.waits_for:
@@ -82,15 +84,15 @@ def troubles(status: ClusterStatus) -> Iterator[Trouble]:
         if status.cluster_id is None:
             yield Trouble("the cluster is waiting to bootstrap", "first-start", facts)
             return
-        yield Trouble("nobody leads", "no-leader", facts)
+        yield Trouble("no leader", "no-leader", facts)
     for node in status.nodes:
         if not node.connected:
-            yield Trouble("a node is not heard", "peer-down", {"address": node.raft}, node.id)
+            yield Trouble("a node is unreachable", "peer-down", {"address": node.raft}, node.id)
     if me is not None:
         yield from _own_troubles(status, me, leader)
     for limit in status.limits if status.leader == status.node else ():
         facts = {"limit": limit.name, "used": limit.used, "reason": limit.detail}
-        yield Trouble(f"a limit is near: {limit.name}", "limits", facts)
+        yield Trouble(f"approaching a limit: {limit.name}", "limits", facts)
 
 
 def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
@@ -101,9 +103,11 @@ def _room_troubles(node: str, no_room: NoRoom | None) -> Iterator[Trouble]:
         "needed_bytes": no_room.needed_bytes,
         "free_bytes": no_room.free_bytes,
     }
-    yield Trouble("a large transaction waits for room", "disk-short", facts, node)
+    yield Trouble("a large transaction is waiting for disk space", "disk-short", facts, node)
     if no_room.holds_up_apply:
-        yield Trouble("applies nothing until there is room", "disk-short", facts, node)
+        yield Trouble(
+            "applying entries is paused until disk space is freed", "disk-short", facts, node
+        )
 
 
 def _own_troubles(
@@ -113,9 +117,9 @@ def _own_troubles(
     voters = [node for node in status.nodes if node.role == "voter"]
     roomy = sum(node.connected and node.id not in short for node in voters)
     if me == leader and short and (2 * roomy <= len(voters) or me.id in short):
-        yield Trouble("appends are refused: disks are short", "disk-short", {"free_bytes": short})
+        yield Trouble("appends are refused: low disk space", "disk-short", {"free_bytes": short})
     elif me.id in short:
-        yield Trouble("the disk is short", "disk-short", {"free_bytes": me.disk_free_bytes}, me.id)
+        yield Trouble("low disk space", "disk-short", {"free_bytes": me.disk_free_bytes}, me.id)
     if abs(me.clock_offset_ms or 0) > CLOCK_OFF_MS:
         facts: dict[str, object] = {"ahead_ms": me.clock_offset_ms}
         yield Trouble("the clock differs from the majority's", "clock-off", facts, me.id)

@@ -47,7 +47,7 @@ class Backups(BatchReads):
                     persistence.renew()
                     await asyncio.sleep(_LOOK_AGAIN_S)
         except TimeoutError:
-            raise NotReady("no checkpoint could be written in time") from None
+            raise NotReady("timed out writing a checkpoint") from None
 
     def _opened(self) -> File:
         return self._disk.open(checkpoint.path_in(self._engine.recovered.folder.path))
@@ -75,7 +75,9 @@ class Backups(BatchReads):
             if not isinstance(found, Rotten):
                 return None if isinstance(found, Outdated) else found
             if not await self._repaired(stream_id, found.damage, deadline):
-                raise NotReady(f"the segment is damaged here: {found.damage}", reason="damaged")
+                raise NotReady(
+                    f"the segment is damaged on this node: {found.damage}", reason="damaged"
+                )
 
     async def note(self, text: bytes, *, timeout_s: float) -> Receipt:
         """Append `text` to the stream `_backups`; on the leader."""

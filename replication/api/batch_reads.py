@@ -90,10 +90,10 @@ class BatchReads:
     def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
         offset = offset if damage.side else damage.offset  # a side has offsets of its own
-        found = ", ".join(f"{node}'s is {what}" for node, what in copies.items())
+        found = ", ".join(f"{node} ({what})" for node, what in copies.items())
         return Unreadable(
-            f"the records of {stream.name} at offset {offset} are damaged here;"
-            f" of the copies {found or 'there is none'}",
+            f"the records of {stream.name} at offset {offset} are damaged on this node;"
+            f" other replicas: {found or 'none'}",
             reason="damaged",
             stream=stream.name,
             offset=offset,

@@ -203,14 +203,14 @@ def unreached(machine: StateMachine, conditions: Sequence[AppendCondition]) -> R
 def _unreached(stream: Stream, condition: NoRecord, part_index: int | None) -> Refused | None:
     if condition.stream_id not in (None, stream.identity):
         detail = (
-            f"the condition is about stream {condition.stream_id}, but {stream.name} is"
-            f" {stream.identity}: it was created again or restored, or it is another stream"
+            f"the condition expects stream id {condition.stream_id}, but {stream.name} has id"
+            f" {stream.identity}: it was recreated or restored, or it is a different stream"
         )
         return unproven(detail, part_index, id=stream.identity)
     if condition.after < stream.next_offset:
         return None
     detail = (
-        f"the condition names offset {condition.after}, which stream {stream.name} has not"
+        f"the condition refers to offset {condition.after}, which stream {stream.name} has not"
         f" reached: its next offset is {stream.next_offset}"
     )
     return unproven(detail, part_index, high_watermark=stream.next_offset)
@@ -274,6 +274,6 @@ def check_query_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know queries and indexes on arrays (feature level 6)."""
     if machine.feature_level < levels.QUERIES:
         raise NotReady(
-            "a member of the cluster runs an older build, which knows neither queries nor indexes"
+            "a cluster member runs an older build that does not support queries or indexes"
             " on arrays"
         )

@@ -175,7 +175,8 @@ class Groups:
             check_jobs_level(self._machine)
         body_bytes = sum(len(append.body) for append in transaction.appends)
         if body_bytes > (limit := self._writes.append_bytes_max):
-            raise BatchTooLarge(f"appends of {body_bytes} bytes in all", limit_bytes=limit)
+            detail = f"the appends total {body_bytes} bytes, which exceeds the limit of {limit}"
+            raise BatchTooLarge(detail, limit_bytes=limit)
         if transaction.producer is not None or any(
             append.codec == CODEC_KAFKA for append in transaction.appends
         ):
@@ -236,7 +237,7 @@ class Groups:
 def check_jobs_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know jobs (feature level 4)."""
     if machine.feature_level < levels.JOBS:
-        raise NotReady("a member of the cluster runs an older build, which knows no workers")
+        raise NotReady("a cluster member runs an older build that does not support workers")
 
 
 def transaction_digest(

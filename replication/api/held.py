@@ -93,7 +93,7 @@ class HeldTransactions:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, Throttled)
         # Settling writes the bytes once more before their side goes.
         if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
-            detail = "too little room on the disks to settle large transactions"
+            detail = "not enough disk space to copy large transactions into their partitions"
             return DiskFull(detail, free_bytes=self._background.capacity.free_bytes)
         return None
 

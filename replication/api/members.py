@@ -66,7 +66,7 @@ class Members:
         if node == self._core.node_id and not as_voter:
             await self._give_way(timeout_s)
         if known is not None and known.address != address and self._is_alive(node):
-            raise MembershipConflict(f"{node} is alive at another address", node=node)
+            raise MembershipConflict(f"{node} is still running at another address", node=node)
 
         def is_done(config: Config) -> bool:
             member = config.get(node)
@@ -84,7 +84,7 @@ class Members:
             member = self._core.members.newest.get(node)
             if not self._core.is_leader or member is None or not member.becomes_voter:
                 raise
-            late = f"{node} has not caught up in time; the change goes on by itself"
+            late = f"{node} has not caught up in time; the change continues in the background"
             raise OutcomeUnknown(f"{late}, and {how_to_cancel(node, address)}") from None
         return next(each for each in self._status.cluster().nodes if each.id == node)
 
@@ -96,19 +96,21 @@ class Members:
         """
         members, bootstrap = self._core.members, self._core.bootstrap
         if not members.may_bootstrap:
-            raise MembershipConflict("this node has data, or is to join a cluster: it founds none")
+            raise MembershipConflict(
+                "cannot bootstrap: this node has data or is configured to join a cluster"
+            )
         listed = [member.id for member in members.newest.members]
         for node in lost:
             if node not in listed:
-                raise UnknownMember(f"{node} is not one of the nodes listed", node=node)
+                raise UnknownMember(f"{node} is not one of the configured nodes", node=node)
             if self._core.is_connected(node):
-                raise MembershipConflict(f"{node} can be reached: it is not lost", node=node)
+                raise MembershipConflict(f"{node} is reachable, so it is not lost", node=node)
         for node in bootstrap.with_data():
-            detail = f"{node} has data, or is to join a cluster: found none beside it"
+            detail = f"cannot bootstrap: {node} has data or is configured to join a cluster"
             raise MembershipConflict(detail, node=node)
         if 2 * len(set(lost)) >= len(listed):
             raise MembershipConflict(
-                "it takes a majority of the nodes listed: list only those that are there"
+                "bootstrap requires a majority of the configured nodes: list only nodes that exist"
             )
         bootstrap.go_without(frozenset(lost))
         leader = await self._status.wait_leader(timeout_s)
@@ -145,7 +147,7 @@ class Members:
         while self._engine.machine.feature_level < levels.DRAINING:
             if loop.time() > began + LEVEL_S:
                 raise MembershipConflict(
-                    "a member is away, or runs a build that does not know of drained nodes"
+                    "a member is unreachable or runs an older build that does not support draining"
                 )
             await asyncio.sleep(POLL_S)
 
@@ -156,7 +158,7 @@ class Members:
         await self._run(lambda old: drained(old, node, is_drained=is_drained), is_done, timeout_s)
         while is_drained and self._status.leader_id in (None, node):
             if loop.time() > began + timeout_s:
-                raise NotCaughtUp(f"{node} is drained, and leads until another node can")
+                raise NotCaughtUp(f"{node} is drained, but leads until another node can take over")
             await asyncio.sleep(POLL_S)
         return self._status.leader_id or self._core.node_id
 
@@ -187,7 +189,7 @@ class Members:
                     await asyncio.sleep(0.005)
         leader = core.leader_id()
         if core.is_leader or leader is None:
-            raise NotCaughtUp("nobody took over leadership in time")
+            raise NotCaughtUp("leadership transfer timed out")
         return leader
 
     async def _refuse_if_foreign(self, node: str, timeout_s: float) -> None:
@@ -201,7 +203,7 @@ class Members:
             if loop.time() > until:
                 raise MembershipConflict(
                     f"{node} runs as a node of another cluster, {other}: stop it, then run "
-                    "`cute recover rejoin` on its folder or give it an empty one",
+                    "`cute recover rejoin` on its data folder or give it an empty folder",
                     node=node,
                 )
             await asyncio.sleep(POLL_S)
@@ -227,8 +229,9 @@ class Members:
                         await asyncio.sleep(POLL_S)
             except TimeoutError:
                 if begun:
-                    raise OutcomeUnknown("not done in time; it goes on by itself") from None
-                raise MembershipConflict("another change is not committed yet") from None
+                    detail = "the membership change timed out; it continues in the background"
+                    raise OutcomeUnknown(detail) from None
+                raise MembershipConflict("another membership change is not committed yet") from None
 
     async def _begin(self, plan: Callable[[Config], Config]) -> None:
         """Propose the config that `plan` returns; a new leader may have to hear peers first."""
@@ -257,13 +260,13 @@ class Members:
         if self._core.is_leader:
             return
         if begun:
-            raise OutcomeUnknown("leadership was lost; the change may go on")
+            raise OutcomeUnknown("leadership was lost; the change may still complete")
         raise MembershipConflict("leadership was lost before the change began")
 
     @contextlib.contextmanager
     def _alone(self) -> Iterator[None]:
         if self._is_changing:
-            raise MembershipConflict("another change of members is under way")
+            raise MembershipConflict("another membership change is in progress")
         self._is_changing = True
         try:
             yield

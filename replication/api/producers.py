@@ -60,7 +60,7 @@ class Producers:
     def check_name(self, producer_id: int, name: str) -> None:
         """Raise ProducerExpired if the producer is known, and not by this name."""
         if self._engine.machine.producers.is_misnamed(producer_id, name):
-            raise ProducerExpired(f"producer {producer_id} is not {name}")
+            raise ProducerExpired(f"producer {producer_id} is not registered as {name}")
 
     def may_skip(self, producer_id: int, stream: str) -> bool:
         """Return whether this node, as the leader, takes any sequence of a Kafka producer there."""
@@ -78,7 +78,7 @@ class Producers:
         self._writes.check_intake()
         machine = self._engine.machine
         if machine.applied_term != self._engine.core.term():
-            raise NotReady("this node leads, and has not applied yet what others have committed")
+            raise NotReady("the new leader has not yet applied the entries of earlier terms")
         state = machine.producers.transaction(producer)
         if isinstance(state, Refused):
             raise state

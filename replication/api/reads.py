@@ -127,7 +127,7 @@ class Reads(BatchReads):
         appended = found.keys.find(key, log_time)
         if appended is None:
             raise UnknownIdempotencyKey(
-                "this key was not used since window_start",
+                "this idempotency key has not been used since window_start",
                 window_start=found.keys.window_start(log_time) + clocks.wall_ms() - clocks.log_ms(),
             )
         return receipt(stream, found.identity, appended, duplicate=False)
@@ -144,7 +144,7 @@ class Reads(BatchReads):
                 await waiter
         except TimeoutError:
             raise NotCaughtUp(
-                f"this node has applied {self._core.applied_index()}, not yet {index}",
+                f"this node has applied up to index {self._core.applied_index()}, expected {index}",
                 applied_index=self._core.applied_index(),
             ) from None
         finally:
@@ -314,7 +314,7 @@ class Reads(BatchReads):
                         raise NoLeader(why_fenced(self._core.members.fenced_by))
                     await asyncio.sleep(0.02)
         except TimeoutError:
-            raise NoLeader("no leader confirmed the read in time") from None
+            raise NoLeader("timed out waiting for a leader to confirm the read") from None
         await self.wait_applied(index, timeout_s=deadline - loop.time())
         return index
 

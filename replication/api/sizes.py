@@ -36,12 +36,13 @@ def _refusal(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
     if append.codec == CODEC_KAFKA and append.record_bytes_max > BATCH_BYTES_MAX:
         detail = (
             "the batch is too large when decompressed: a topic that is compacted or has a secondary"
-            f" index takes {BODY_BYTES_MAX} bytes of records at most"
+            f" index accepts at most {BODY_BYTES_MAX} bytes of records per batch"
         )
         return RecordTooLarge(detail, limit_bytes=BODY_BYTES_MAX)
     if append.codec == CODEC_KAFKA:
         detail = (
-            f"a Kafka batch of {append.record_bytes_max} bytes: max.message.bytes is {limit_bytes}"
+            f"a Kafka batch of {append.record_bytes_max} bytes"
+            f" exceeds max.message.bytes ({limit_bytes})"
         )
         return RecordTooLarge(detail, limit_bytes=limit_bytes)
     body, name = unpack(append.codec, append.body, BODY_BYTES_MAX), "a record"
@@ -49,7 +50,7 @@ def _refusal(append: AppendBatch, limit_bytes: int) -> RecordTooLarge:
         sizes = list(map(row_size, decode_rows(body)))
         name = f"records[{sizes.index(max(sizes))}]"
     return RecordTooLarge(
-        f"{name} has {append.record_bytes_max} bytes of key, value and headers:"
-        f" max.message.bytes is {limit_bytes}",
+        f"{name} has {append.record_bytes_max} bytes of key, value and headers,"
+        f" which exceeds max.message.bytes ({limit_bytes})",
         limit_bytes=limit_bytes,
     )

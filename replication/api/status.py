@@ -62,7 +62,7 @@ class Status:
     def why_leaderless(self) -> str:
         """The words in which a node without a leader refuses a write."""
         fence = self._core.members.fenced_by
-        return "nobody leads at the moment" if fence is None else why_fenced(fence)
+        return "the cluster has no leader" if fence is None else why_fenced(fence)
 
     @property
     def term(self) -> int:
@@ -193,7 +193,7 @@ class Status:
             return {}
         refused_by, reports = self._peers.refused_by, self._engine.background.reports
         silent = {
-            voter: "does not answer"
+            voter: "does not respond"
             for voter in self._core.members.newest.voters().keys() - {self._config.id}
             if not reports.is_heard(voter)
         }

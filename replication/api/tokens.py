@@ -42,12 +42,12 @@ class Tokens:
         """Create a token. Raises InvalidRequest and the errors of `Writes`."""
         self._writes.check_intake()
         if self._machine.feature_level < levels.TOKENS:
-            raise NotReady("a member of the cluster runs an older build, which knows no tokens")
+            raise NotReady("a cluster member runs an older build that does not support tokens")
         await self._writes.call(CreateToken(token, self._writes.wall_ms()), timeout_s)
 
     async def revoke(self, name: str, *, timeout_s: float) -> None:
         """Revoke a token. Raises UnknownToken and the errors of `Writes`."""
         self._writes.check_intake()
         if self._machine.feature_level < levels.TOKENS:
-            raise UnknownToken(f"there is no token {name}")
+            raise UnknownToken(f"token {name} does not exist")
         await self._writes.call(DeleteToken(name, self._writes.wall_ms()), timeout_s)

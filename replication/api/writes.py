@@ -148,7 +148,8 @@ class Writes:
 
     def _checked(self, append: Append) -> AppendBatch:
         if len(append.body) > (limit := self._engine.machine.append_bytes_max):
-            raise BatchTooLarge(f"a batch of {len(append.body)} bytes", limit_bytes=limit)
+            detail = f"a batch of {len(append.body)} bytes exceeds the limit of {limit}"
+            raise BatchTooLarge(detail, limit_bytes=limit)
         if append.codec == CODEC_KAFKA:
             check_kafka_level(self._engine.machine)
         return batch_of(append, self.wall_ms(), append.idempotency_key)
@@ -266,7 +267,7 @@ class Writes:
                     knows_all=self.knows_all,
                 )
         except TimeoutError:
-            raise Throttled("its conditions could not be judged in time") from None
+            raise Throttled("timed out checking the request's conditions") from None
         except Refused as refusal:
             if knew_all and not refusal.retriable:
                 recheck = partial(unreached, machine, conditions)
@@ -333,11 +334,11 @@ class Writes:
         if not capacity.is_critical() or not self._engine.core.is_leader:
             return
         if capacity.last_room_bytes() < 0:
-            detail = "the leader's disk has no room to log a command"
+            detail = "the leader's disk has no space left to log a command"
         elif isinstance(command, _TAKEN_WHEN_CRITICAL):
             return
         else:
-            detail = "the leader's disk has room only for commands that free space"
+            detail = "the leader's disk is almost full: only commands that free space are accepted"
         raise DiskFull(detail, free_bytes=capacity.free_bytes)
 
     def _excess_of(self, command: Command) -> Refused | None:
@@ -345,7 +346,7 @@ class Writes:
         engine = self._engine
         if engine.batcher.held_bytes > engine.background.room_bytes:
             return DiskFull(
-                "too little room on the disks of a majority",
+                "not enough disk space on a majority of the voters",
                 free_bytes=engine.background.capacity.free_bytes,
             )
         return too_large(engine.machine.streams, command)
@@ -359,16 +360,16 @@ class Writes:
             if core.members.fenced_by is not None:
                 raise NoLeader(why_fenced(core.members.fenced_by))
             leader = core.leader_id()
-            raise NotLeader(leader) if leader is not None else NoLeader("nobody leads right now")
+            raise NotLeader(leader) if leader is not None else NoLeader("the cluster has no leader")
         waiting_bytes = self._engine.batcher.held_bytes
         if waiting_bytes > self._waiting_bytes_max:
-            raise Throttled("too many appends wait for their majority", waiting_bytes=waiting_bytes)
+            raise Throttled("too many appends are waiting to commit", waiting_bytes=waiting_bytes)
 
 
 def check_kafka_level(machine: StateMachine) -> None:
     """Raise NotReady until all members know the commands for Kafka (feature level 5)."""
     if machine.feature_level < levels.KAFKA:
-        raise NotReady("a member of the cluster runs an older build, which knows nothing of Kafka")
+        raise NotReady("a cluster member runs an older build that does not support Kafka")
 
 
 def batch_of(append: Append, now_ms: int, idempotency_key: str | None) -> AppendBatch:
@@ -402,5 +403,5 @@ def _same(refusal: Refused) -> Refused:
 def _late(pending: Pending) -> ReplicationError:
     """Return the error for a command that has timed out."""
     if pending.proposed:
-        return OutcomeUnknown("no majority answered in time; it may still commit")
-    return Throttled("the leader did not get to it in time")
+        return OutcomeUnknown("timed out waiting for a majority; the request may still commit")
+    return Throttled("the request timed out in the leader's queue")

@@ -218,7 +218,9 @@ class Background:
             successor = core.successor()
             if successor is not None:
                 self._leave_at = now + RELIEVE_S
-                logger.info("is drained, hands leadership over", extra={"to": successor})
+                logger.info(
+                    "transferring leadership: this node is drained", extra={"to": successor}
+                )
                 core.hand_over(successor)
 
     def _watch_disk(self, now: float, *, log_hangs: bool) -> None:
@@ -235,12 +237,12 @@ class Background:
         if core.is_leader and log_hangs:
             if now >= self._escape_at:
                 self._escape_at = now + RELIEVE_S
-                self._give_way("the disk hangs, gives way")
+                self._give_way("transferring leadership: the disk is not responding")
         elif not (core.is_leader and has_room and core.disk_is_short):
             self._relieve_at = now + RELIEVE_S
         elif now >= self._relieve_at:
             self._relieve_at = now + RELIEVE_S
-            self._give_way("the disk is short, gives way")
+            self._give_way("transferring leadership: low disk space")
 
     def _give_way(self, why: str) -> None:
         successor = self._core.successor()

@@ -79,7 +79,7 @@ class Entry:
 
     def unknown(self) -> None:
         self._on_end(self)
-        error = OutcomeUnknown("leadership was lost while the append was under way")
+        error = OutcomeUnknown("leadership was lost while the append was in flight")
         for part in self._parts:
             part.settle(error)
 
@@ -182,7 +182,7 @@ class Batcher:
         self.held_bytes -= self.bytes
         self.bytes = 0
         for pending in waiting:
-            pending.settle(error or NoLeader("this node does not lead"))
+            pending.settle(error or NoLeader("this node is not the leader"))
 
 
 def _numbered(parts: list[Pending], first: int, after: int) -> Iterator[tuple[int, Command]]:

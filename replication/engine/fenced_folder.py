@@ -43,8 +43,8 @@ def fence_of(folder: StoppedFolder) -> Succession:
     fence, mark = _fence(folder), folder.mark
     if fence is None and mark is not None and mark.is_repairing and mark.cluster_id:
         raise NotConfirmed(
-            f"{folder.path} is not fenced: it has been passed to cluster {mark.cluster_id} "
-            "already, or is being repaired. Start it"
+            f"{folder.path} is not fenced: it is already assigned to cluster {mark.cluster_id}, "
+            "or is being repaired. Start the node"
         )
     if fence is None:
         raise NotConfirmed(
@@ -76,7 +76,7 @@ def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str
     with StoppedFolder.open(path, files) as stopped:
         fence, mark = _fence(stopped), stopped.mark
     if mark is None:
-        raise NotConfirmed(f"{path} does not say whose data it is")
+        raise NotConfirmed(f"{path} does not record which node it belongs to")
     if fence is not None and fence.new_cluster_id != cluster_id:
         raise NotConfirmed(f"{path} is fenced by {fence.new_cluster_id}, not by {cluster_id}")
     if not _CLUSTER_ID.fullmatch(cluster_id) or cluster_id == mark.cluster_id:
@@ -107,8 +107,8 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
     if unshared and not discards:
         counts = ", ".join(_in_words(unshared, recovered.machine.streams))
         raise NotConfirmed(
-            f"{path} has records that the new cluster lacks: {counts}. Save them with "
-            "`cute log export --unshared`, then say --discard"
+            f"{path} has records that are missing from the new cluster: {counts}. Save them with "
+            "`cute log export --unshared`, then pass --discard"
         )
     set_aside(path, node, files, cluster_id=fence.new_cluster_id)
     with DataFolder.open(path, node, files) as folder:

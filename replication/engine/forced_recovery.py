@@ -89,9 +89,9 @@ def force(
     with closing(open_folder(config, files)) as recovered:
         old_id = recovered.members.cluster_id
         if recovered.folder.is_repairing:
-            raise NotConfirmed(f"{path} is not complete: its damaged data was set aside")
+            raise NotConfirmed(f"{path} is incomplete: its damaged data was set aside")
         if old_id != confirmed:
-            raise NotConfirmed(f"{path} has data of cluster {old_id}, not of {confirmed}")
+            raise NotConfirmed(f"{path} has data of cluster {old_id}, expected {confirmed}")
         apply_all(recovered)
         kept_in = f"replaced-{old_id}"
         _keep_copy(files, recovered.folder.path, kept_in)

@@ -231,11 +231,11 @@ class UnlessRepeat:
 
 
 def condition_failed(stream: str, offset: int, part_index: int | None) -> Refused:
-    detail = f"the record at offset {offset} is in the way"
+    detail = f"the condition conflicts with the record at offset {offset}"
     if stream == whole_of(stream):
         return _blamed(ConditionFailed(detail, actual=offset), part_index)
     return _blamed(
-        ConditionFailed(f"{detail}, in {stream}", actual=offset, stream=stream), part_index
+        ConditionFailed(f"{detail} in {stream}", actual=offset, stream=stream), part_index
     )
 
 

@@ -58,7 +58,7 @@ class Leftovers:
                 if self._stream_files.log(int(name)) is None:
                     files.remove_folder(f"{folder.streams_folder}/{name}")
         except OSError as error:  # such as a file that another program has put there
-            remaining[folder.streams_folder] = f"cannot remove its leftovers: {error}"
+            remaining[folder.streams_folder] = f"cannot remove leftover files: {error}"
         for name in files.listdir(folder.path):
             path = f"{folder.path}/{name}"
             if name.endswith(ASIDE_SUFFIX) and folder.is_repairing:

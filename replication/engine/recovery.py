@@ -57,13 +57,13 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
         if not config.peers:
             raise
         logger.error(
-            "the data is damaged: sets it aside, to fetch it anew",
+            "the data is damaged: setting it aside and fetching it from other nodes",
             extra={"path": damage.path, "position": damage.position, "reason": damage.reason},
         )
     else:
         if recovered.members.initial_members_differ():
             logger.warning(
-                "the settings name other members than the log: the log rules",
+                "the configured members differ from those in the log: using the log's",
                 extra={"members": [member.id for member in recovered.members.newest.members]},
             )
         return recovered
@@ -128,7 +128,7 @@ def _check_log_is_there(folder: DataFolder, files: FileSystem) -> None:
     """Raise Damaged if a cluster's node has no log: it has lost its votes and promises."""
     took_part = folder.cluster_id is not None and not folder.is_repairing
     if took_part and not list_segments(files, folder.wal_folder):
-        raise Damaged(folder.wal_folder, 0, "the write-ahead log is gone")
+        raise Damaged(folder.wal_folder, 0, "the write-ahead log is missing")
 
 
 def _cluster_named(payload: bytes) -> str | None:

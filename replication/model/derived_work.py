@@ -16,7 +16,7 @@ DISK_ERRORS: Final = (OSError, Damaged, Poisoned)
 """Errors that concern the disk, not the records on it; derived work does not absorb them."""
 FAILED: Final = "%s of stream %s failed: %s"
 UNDECODABLE: Final = (
-    "index %s of stream %s lacks records: the batch at offset %s cannot be decoded (%s)"
+    "index %s of stream %s is missing records: the batch at offset %s cannot be decoded (%s)"
 )
 """Log messages that can recur many times a second; the node limits their rate."""
 _NAMES: Final = {"jobs": "job dispatch", "conversion": "format conversion"}

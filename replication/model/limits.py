@@ -61,7 +61,7 @@ def refusal(
     """Return the error that refuses to go beyond the limit `name`."""
     limit = LIMITS[name]
     most = limit.most_at(feature_level)
-    detail = f"there are {most:,} {limit.things.format_map(owner)}, the most there may be"
+    detail = f"reached the limit of {most:,} {limit.things.format_map(owner)}"
     return kind(f"{detail}: {limit.remedy}", limit=name, limit_count=most)
 
 
@@ -69,117 +69,118 @@ LIMITS: Final[Mapping[str, Limit]] = {
     "positions": Limit(
         100_000,
         "positions of consumer groups in stream {stream}",
-        "No group can begin in the stream. Those that have a position go on; other streams are not"
-        " concerned.",
-        "remove groups that nobody needs: `cute group rm NAME --idle 30d`",
+        "No new group can start in the stream. Groups that have a position continue; other streams"
+        " are not affected.",
+        "remove unused groups: `cute group rm NAME --idle 30d`",
     ),
     "positions_in_all": Limit(
         500_000,
         "positions of consumer groups in all streams",
-        "No group can begin in a stream that has 1,000 positions. Below feature level 6 there are"
-        " 20,000 for all streams.",
-        "remove groups that nobody needs: `cute group rm NAME --idle 30d`",
+        "No new group can start in a stream that has 1,000 positions. Below feature level 6 the"
+        " limit is 20,000 across all streams.",
+        "remove unused groups: `cute group rm NAME --idle 30d`",
         most_before=20_000,
     ),
     "kafka_groups": Limit(
         10_000,
         "Kafka groups with members",
-        "No consumer can begin another group.",
-        "stop consumers that nobody needs, or let them read without a group",
+        "Consumers cannot start a new group.",
+        "stop unused consumers, or let them read without a group",
     ),
     "kafka_members": Limit(
         32 << 20,
-        "bytes of members of Kafka groups",
-        "No consumer can join. Each counts 3 KiB beside its subscription and its assignment.",
-        "stop consumers that nobody needs, or let each subscribe to fewer topics",
+        "bytes of Kafka group member metadata",
+        "No consumer can join. Each member counts as 3 KiB plus its subscription and assignment.",
+        "stop unused consumers, or let each subscribe to fewer topics",
     ),
     "kafka_transaction": Limit(
         2 << 30,
         "bytes in the open Kafka transaction of producer {producer}",
-        "The next part is refused, and the transaction cannot be committed. Each batch and each"
-        " offset counts 256 bytes more.",
+        "The next write is refused, and the transaction cannot be committed. Each batch and each"
+        " offset counts an extra 256 bytes.",
         "commit more often",
         most_before=4 << 20,
     ),
     "kafka_transactions": Limit(
         64 << 20,
         "bytes of open Kafka transactions in memory",
-        "Offsets wait until other transactions end. Batches go to side streams from three quarters"
-        " of it on, and beyond 4 MiB in one transaction.",
+        "Offset commits wait until other transactions end. Batches spill to staging streams at"
+        " three quarters of the limit, or beyond 4 MiB in one transaction.",
         "commit more often, or lower `transaction.timeout.ms`",
     ),
     "kafka_sides": Limit(
         2_000,
-        "side streams of large Kafka transactions",
-        "A producer that needs another one waits until other transactions have ended and are"
-        " settled; if open transactions have them all, the one with the most goes on. A transaction"
-        " has one for each partition that does not fit into memory, and fails at this number.",
+        "staging streams of large Kafka transactions",
+        "A producer that needs another staging stream waits until other transactions have ended and"
+        " been copied into their partitions; if open transactions hold them all, the one with the"
+        " most continues. A transaction has one for each partition that does not fit in memory, and"
+        " fails at this limit.",
         "commit more often, or write to fewer partitions",
     ),
     "open_jobs": Limit(
         200_000,
         "open jobs of group {group} in stream {stream}",
-        "Workers get no new ones before some are done.",
-        "have them done by more workers, or delay fewer",
+        "Workers get no new jobs until some are completed.",
+        "add workers, or delay fewer jobs",
         most_before=50_000,
     ),
     "open_jobs_in_all": Limit(
         500_000,
         "open jobs of all groups",
-        "Workers get no new ones before some are done.",
-        "have them done by more workers, or delay fewer",
+        "Workers get no new jobs until some are completed.",
+        "add workers, or delay fewer jobs",
         most_before=200_000,
     ),
     "tokens": Limit(
         10_000,
         "tokens",
-        "No token can be made. Those that have ended do not count.",
-        "revoke some: `cute token revoke NAME`",
+        "No token can be created. Expired tokens do not count.",
+        "revoke unused tokens: `cute token revoke NAME`",
         most_before=1_000,
     ),
     "partitions": Limit(
         PARTITIONS_MAX,
         "partitions of stream {stream}",
-        "The stream gets no more.",
-        "make another stream",
+        "No partition can be added to the stream.",
+        "create another stream",
     ),
     "indexes": Limit(
         16,
         "indexes of stream {stream}",
-        "The stream gets no more.",
-        "drop one: `cute index rm STREAM NAME`",
+        "No index can be added to the stream.",
+        "drop an index: `cute index rm STREAM NAME`",
     ),
     "idempotency_keys": Limit(
         100_000,
-        "idempotency keys of the last ten minutes in stream {stream}",
-        "A repeat that comes ten minutes later is appended again. The limit is the stream's"
+        "idempotency keys used in the last ten minutes in stream {stream}",
+        "A retry that arrives ten minutes later is appended again. The limit is the stream's"
         " `dedupe.max.entries`.",
-        "raise it: `cute stream alter STREAM --config dedupe.max.entries=1000000`",
+        "raise the limit: `cute stream alter STREAM --config dedupe.max.entries=1000000`",
     ),
     "transactions": Limit(
         300_000,
-        "parts of transactions of the last ten minutes, each of which counts as two more",
-        "A transaction that is repeated ten minutes later is done again.",
-        "put more into each transaction",
+        "transaction parts in the last ten minutes, plus two for each transaction",
+        "A transaction that is retried ten minutes later is applied again.",
+        "use fewer, larger transactions",
     ),
     "producers": Limit(
         10_000,
-        "producers of the last ten minutes",
-        "One that has appended nothing for ten minutes has to register again.",
-        "make fewer clients, and let each live longer",
+        "producers active in the last ten minutes",
+        "A producer that has appended nothing for ten minutes must register again.",
+        "create fewer clients, and reuse them",
     ),
     "producer_streams": Limit(
         10_000,
         "streams to which producer {producer} appends",
-        "It has to register again for the next one, as our clients do by themselves. Kafka's have"
-        " no limit; below feature level 6 they are refused.",
-        "append to them by several producers",
+        "The producer must register again to append to another stream; the native clients do so"
+        " automatically. Kafka producers have no limit; below feature level 6 they are refused.",
+        "spread the streams over several producers",
         most_before=1_000,
     ),
     "producer_streams_in_all": Limit(
         200_000,  # about 100 MB
-        "streams of all producers of the last ten minutes",
-        "One that has appended nothing for ten minutes has to register again.",
+        "producer-stream pairs active in the last ten minutes",
+        "A producer that has appended nothing for ten minutes must register again.",
         "let each producer append to fewer streams or partitions",
     ),
 }

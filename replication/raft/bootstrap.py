@@ -92,4 +92,4 @@ class Bootstrap:
             return None
         if hello.cluster_id is not None:
             return f"has data of cluster {hello.cluster_id}"
-        return "has data" if hello.members_index else "waits to be added to a cluster"
+        return "has data" if hello.members_index else "is waiting to be added to a cluster"

@@ -186,7 +186,7 @@ class RaftCore(Leading):
 
     def _leadership_lost(self) -> None:
         is_planned = self._handing_over is not None and self._handing_over.sent
-        event = "handed leadership over" if is_planned else "lost leadership"
+        event = "transferred leadership" if is_planned else "lost leadership"
         logger.log(
             logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._term}
         )
@@ -215,12 +215,12 @@ class RaftCore(Leading):
         """Append `config`, which takes effect at once. Raises MembershipConflict."""
         me = config.get(self.node_id)
         if not self.may_change_members():
-            raise MembershipConflict("another change of members is not committed yet")
+            raise MembershipConflict("another membership change is not committed yet")
         if me is None or not me.is_voter or not is_one_step(self.members.newest, config):
-            raise MembershipConflict("one voter at a time, and not the leader")
+            raise MembershipConflict("only one voter can change at a time, and not the leader")
         # Without a live majority nothing commits any more, not even the change back.
         if not self._has_majority(config):
-            raise MembershipConflict("too few of the voters that would remain are alive")
+            raise MembershipConflict("the new voters would have no reachable majority")
         self._append_config(config)
 
     def _has_majority(self, config: Config) -> bool:
@@ -237,7 +237,7 @@ class RaftCore(Leading):
         self._adopt()
         self._kick = True
         roles = {member.id: member.role for member in config.members}
-        logger.info("changes members", extra={"index": index, "members": roles})
+        logger.info("changing membership", extra={"index": index, "members": roles})
 
     def _adopt(self) -> None:
         super()._adopt()

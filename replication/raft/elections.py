@@ -122,7 +122,10 @@ class Elections(SyncObj):  # type: ignore[misc]
         if not self._others:
             self._deadline = clock.now()
         if self._applied < journal.base_index:
-            raise Fatal(f"applied up to {self._applied}, the log begins after {journal.base_index}")
+            raise Fatal(
+                f"log gap: applied up to index {self._applied},"
+                f" but the log begins after {journal.base_index}"
+            )
 
     def retime(self) -> None:
         """Hand the changed `timing` to pysyncobj."""

@@ -45,12 +45,15 @@ def heed(members: Members, peer: str, succession: Succession) -> bool:
     ):
         return False
     members.fenced_by = succession
-    logger.warning("is fenced", extra={"peer": peer, "by": succession.new_cluster_id})
+    logger.warning(
+        "this node is fenced: its cluster was replaced",
+        extra={"peer": peer, "by": succession.new_cluster_id},
+    )
     return True
 
 
 def why_fenced(succession: Succession) -> str:
     return (
-        f"this node is fenced: cluster {succession.new_cluster_id}, made of the data of "
+        f"this node is fenced: cluster {succession.new_cluster_id}, recovered from the data of "
         f"{succession.node}, has replaced its cluster"
     )

@@ -171,9 +171,9 @@ class Following(Elections):
         first = new[0].index
         if first <= journal.last_index:
             if first <= self._commit:
-                raise Fatal(f"{node.id} wants to overwrite committed entry {first}")
+                raise Fatal(f"{node.id} tried to overwrite committed entry {first}")
             if first <= self.members.bootstrap_index:
-                raise Fatal(f"{node.id} wants to overwrite the entry that founded this cluster")
+                raise Fatal(f"{node.id} tried to overwrite this cluster's bootstrap entry")
             journal.truncate(first)
         journal.extend(new)
         self._follow_members(first, new)

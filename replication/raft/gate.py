@@ -58,7 +58,7 @@ class Gate(Transport):  # type: ignore[misc]
         elif kind == "response_vote":
             self.post(node.id, Vote(term))
         else:
-            raise AssertionError(f"stock code that sends {kind} must not run")
+            raise AssertionError(f"upstream pysyncobj code that sends {kind} must not run")
         return True
 
     def post(self, peer: str, message: Message) -> bool:

@@ -111,7 +111,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
     def __getitem__(self, item: int) -> tuple[bytes, int, int]:
         if item == -1:
             return (b"", self.last_index, self.last_term)
-        raise IndexError(f"only the end of the log is read this way, not {item}")
+        raise IndexError(f"only the last log entry can be read by subscript, got {item}")
 
     def __len__(self) -> int:
         return self.last_index - self.base_index
@@ -120,7 +120,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         """Do nothing: the write-ahead log's owner closes it."""
 
     def clear(self) -> None:
-        raise AssertionError("stock code that rewrites the journal must not run")
+        raise AssertionError("upstream pysyncobj code that rewrites the journal must not run")
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:  # noqa: N802, N803
         self.clear()

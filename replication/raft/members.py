@@ -93,7 +93,7 @@ def decode_config(payload: bytes | memoryview) -> Config:
     try:
         return msgspec.msgpack.decode(payload, type=Config)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadEntry(f"an entry holds no list of members: {error}") from None
+        raise BadEntry(f"invalid member list in a log entry: {error}") from None
 
 
 def is_one_step(old: Config, new: Config) -> bool:
@@ -113,7 +113,7 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
     """Return the next config toward `node` with this address and role; MembershipConflict."""
     for member in config.members:
         if member.address == address and member.id != node:
-            raise MembershipConflict(f"{member.id} has this address", node=member.id)
+            raise MembershipConflict(f"{member.id} already has this address", node=member.id)
         if member.becomes_voter and member.id != node:
             detail = f"{member.id} is still catching up; {how_to_cancel(member.id, member.address)}"
             raise MembershipConflict(detail, node=member.id)
@@ -181,7 +181,8 @@ def drained(config: Config, node: str, *, is_drained: bool) -> Config:
         return config
     changed = config.put(msgspec.structs.replace(member, is_drained=is_drained))
     if is_drained and all(each.is_drained for each in changed.members if each.is_voter):
-        raise MembershipConflict(f"no voter but {node} may lead: undrain another one", node=node)
+        detail = f"{node} is the only voter that is not drained: undrain another one first"
+        raise MembershipConflict(detail, node=node)
     return changed
 
 

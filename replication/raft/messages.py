@@ -299,7 +299,7 @@ def encode_frame(message: Message) -> tuple[bytes, bytes]:
 def decode_message(body: memoryview, digest: int) -> Message:
     """Return the message in a frame's body. Raises BadFrame if the digest or a type is wrong."""
     if xxhash.xxh3_64_intdigest(body) != digest:
-        raise BadFrame("the digest does not match")
+        raise BadFrame("frame checksum mismatch")
     try:
         return _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

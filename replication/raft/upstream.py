@@ -113,7 +113,7 @@ def check_upstream() -> None:
     """Raise ImportError unless pysyncobj is byte for byte the code this package was proven with."""
     if pysyncobj.version.VERSION != VERSION:
         raise ImportError(
-            f"pysyncobj {VERSION} is needed, {pysyncobj.version.VERSION} is installed"
+            f"pysyncobj {VERSION} is required, but {pysyncobj.version.VERSION} is installed"
         )
     file = Path(syncobj.__file__).read_bytes()
     untouched = hashlib.sha256(file).hexdigest() == RELEASED

@@ -18,7 +18,7 @@ def why_refused(hello: Hello, members: Members) -> Refusal | None:
     of a removed node, which still has its key.
     """
     if hello.protocol != PROTOCOL:
-        return Refusal(f"protocol {hello.protocol}, here it is {PROTOCOL}", is_stranger=False)
+        return Refusal(f"expected protocol {PROTOCOL}, got {hello.protocol}", is_stranger=False)
     if hello.target != members.node_id:
         return Refusal(f"this is {members.node_id}, not {hello.target}", is_stranger=False)
     succession = succession_of(members, hello.cluster_id)
@@ -28,8 +28,8 @@ def why_refused(hello: Hello, members: Members) -> Refusal | None:
         return Refusal(reason, is_stranger=False, succession=succession)
     if hello.level < members.feature_level:
         reason = (
-            f"{hello.node} runs a build that knows feature level {hello.level}, and the cluster is "
-            f"at {members.feature_level}: start it with a newer build"
+            f"{hello.node} runs a build that supports feature level {hello.level}, but the cluster "
+            f"is at {members.feature_level}: start it with a newer build"
         )
         return Refusal(reason, is_stranger=False)
     cluster_id = members.cluster_id

@@ -189,9 +189,9 @@ class Inbound(asyncio.BufferedProtocol):
         while len(held) - position >= FRAME_HEAD.size:
             size, digest = FRAME_HEAD.unpack_from(held, position)
             if self._peer is None and held[: len(TLS_BEGIN)] == TLS_BEGIN:
-                raise BadFrame("it speaks TLS, and this node has no certificate")
+                raise BadFrame("the peer uses TLS, but this node has no certificate")
             if size > (HELLO_BYTES_MAX if self._peer is None else FRAME_BYTES_MAX):
-                raise BadFrame(f"a frame of {size} bytes")
+                raise BadFrame(f"a frame of {size} bytes exceeds the size limit")
             body = position + FRAME_HEAD.size
             if len(held) < body + size:
                 break
@@ -261,7 +261,7 @@ class Outbound(asyncio.Protocol):
             return
         try:
             if size > REFUSAL_BYTES_MAX:
-                raise BadFrame(f"a refusal of {size} bytes")
+                raise BadFrame(f"a refusal of {size} bytes exceeds {REFUSAL_BYTES_MAX}")
             body = bytes(self._buffer[FRAME_HEAD.size : FRAME_HEAD.size + size])
             message = decode_message(memoryview(body), digest)
             if isinstance(message, Refusal):
@@ -270,7 +270,9 @@ class Outbound(asyncio.Protocol):
                 if message.succession is not None and self._is_listed:
                     self._peers.replaced(self.peer, message.succession)
         except BadFrame as error:
-            logger.warning("a bad answer", extra={"peer": self.peer, "reason": str(error)})
+            logger.warning(
+                "invalid response from a peer", extra={"peer": self.peer, "reason": str(error)}
+            )
         self.transport.abort()
 
     def send(self, message: Message) -> None:

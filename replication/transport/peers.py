@@ -106,7 +106,7 @@ class Peers:
             return lambda: Inbound(self)
 
         def refuse_clear(transport: asyncio.Transport, _: bytes) -> None:
-            turn_away(transport, None, "it speaks no TLS")
+            turn_away(transport, None, "the peer does not use TLS")
 
         handshakes = self._handshakes = Handshakes(
             lambda: certificates.current.from_nodes, refuse_clear, self.strangers_max
@@ -223,11 +223,11 @@ class Peers:
             async with asyncio.timeout(DIAL_TIMEOUT_S):
                 await connect(lambda: Outbound(self, peer, is_listed=is_listed), address, tls)
         except ssl.SSLError as error:
-            self._note(peer, f"no TLS with {address[0]}:{address[1]}: {reason_of(error)}")
+            self._note(peer, f"TLS failed with {address[0]}:{address[1]}: {reason_of(error)}")
             raise
         except ValueError as error:
             # This is no address, but the peer's next one may be.
-            raise OSError(f"{address} is no address") from error
+            raise OSError(f"invalid address {address}") from error
 
     def _address_to_dial(self, peer: str, attempt: int) -> Address | None:
         """Return the address to dial: in turn the log's, the settings' and the peer's own.
@@ -262,9 +262,9 @@ class Peers:
         refusal = refusal or why_refused(hello, self.members)
         old = self.inbound.get(hello.node)
         if refusal is None and self._is_taken(hello, old):
-            refusal = Refusal(f"another node {hello.node} is alive", is_stranger=False)
+            refusal = Refusal(f"another node with id {hello.node} is running", is_stranger=False)
         if refusal is None and self._is_elsewhere(hello, link.machine):
-            reason = "the same data is known at another address; if it moved: cute cluster add"
+            reason = "this data is in use at another address; if it moved, run `cute cluster add`"
             refusal = Refusal(reason, is_stranger=False)
         if refusal is None and hello.node not in self.addresses:
             refusal = self._receive_guest(hello)
@@ -308,7 +308,7 @@ class Peers:
     def _receive_guest(self, hello: Hello) -> Refusal | None:
         """Admit a *guest*: a member by a list that this node lacks so far, see `why_refused`."""
         if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
-            return Refusal("too many guests", is_stranger=False)
+            return Refusal("too many connected nodes that are not known members", is_stranger=False)
         self.addresses[hello.node] = hello.raft
         self._dial_soon(hello.node, 0.0)
         return None

@@ -49,7 +49,7 @@ async def test_who_is_missing_is_said_and_can_be_called_lost(waiting: ProcessClu
     assert re.search("n[12] waits for n3", await book.do())
 
     refused = await cute("cluster", "bootstrap", "--without", "n2", "--server", waiting.url("n1"))
-    assert (refused.code, "n2 can be reached" in refused.stderr) == (1, True)
+    assert (refused.code, "n2 is reachable" in refused.stderr) == (1, True)
     await book.do()
     assert await waiting.leader() in ("n1", "n2")
     waiting.start("n3")

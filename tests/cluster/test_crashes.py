@@ -113,5 +113,5 @@ async def test_sigterm_hands_leadership_over_and_exits_cleanly(cluster: ProcessC
         assert await asyncio.to_thread(cluster.processes[leader].wait, 60) == 0
         await history.wait_acknowledged(len(history.acknowledged) + 100)
         cluster.start(leader)
-    assert "handed leadership over" in cluster.log_of(leader)
+    assert "transferred leadership" in cluster.log_of(leader)
     assert "lost leadership" not in cluster.log_of(leader), "a planned transfer is no warning"

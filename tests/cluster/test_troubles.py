@@ -201,7 +201,7 @@ async def test_a_limit_is_near(ward: Ward) -> None:
         await finds(ward, 1, "limit_idempotency_keys")
         after = await scrape(ward)
         told = await Runbook("limits", ward).do(code=1)
-        assert "9 of 10 idempotency keys of the last ten minutes in stream few" in told
+        assert "9 of 10 idempotency keys used in the last ten minutes in stream few" in told
         await client.delete_stream("few")
     await finds(ward, 0, None)
     # Each node keeps these figures for some seconds, and the next test must not see them.

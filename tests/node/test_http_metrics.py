@@ -252,7 +252,7 @@ async def test_damage_that_nobody_can_mend_is_told(start_node) -> None:
 
     problem = await node.refused("GET", f"{RECORDS}?offset=0", "not_ready")
     assert problem["detail"] == (
-        "the records of orders at offset 0 are damaged here; of the copies there is none"
+        "the records of orders at offset 0 are damaged on this node; other replicas: none"
     )
     assert (problem["reason"], problem["stream"], problem["offset"]) == ("damaged", "orders", 0)
     assert problem["retryable"]

@@ -52,12 +52,12 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
 @pytest.mark.parametrize(
     ("status", "event", "runbook"),
     [
-        (replace(WELL, nodes=[N1, N2, LOST]), "a node is not heard", "peer-down"),
-        (ALONE, "nobody leads", "no-leader"),
+        (replace(WELL, nodes=[N1, N2, LOST]), "a node is unreachable", "peer-down"),
+        (ALONE, "no leader", "no-leader"),
         (replace(ALONE, cluster_id=None), "the cluster is waiting to bootstrap", "first-start"),
         (
             replace(WELL, nodes=[SHORT, N2, N3]),
-            "appends are refused: disks are short",
+            "appends are refused: low disk space",
             "disk-short",
         ),
         (replace(WELL, nodes=[OFF, N2, N3]), "the clock differs from the majority's", "clock-off"),
@@ -66,7 +66,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
             "settings differ from the leader's",
             "settings",
         ),
-        (replace(WELL, limits=[FULL]), "a limit is near: tokens", "limits"),
+        (replace(WELL, limits=[FULL]), "approaching a limit: tokens", "limits"),
     ],
 )
 def test_a_beginning_a_reminder_a_minute_and_an_end(

@@ -75,14 +75,14 @@ async def test_a_cluster_is_founded_without_a_node_that_somebody_calls_lost(
     await restart_without_disks(cluster, "n1", "n2", "n3", starting=("n1", "n2"))
     await nobody_leads(cluster)
     members = cluster.running["n1"].members
-    with pytest.raises(MembershipConflict, match="can be reached"):
+    with pytest.raises(MembershipConflict, match="is reachable"):
         await members.found(["n2"], timeout_s=60)
     with pytest.raises(UnknownMember):
         await members.found(["n9"], timeout_s=60)
     assert await members.found(["n3"], timeout_s=60) == "n1"
     await (await cluster.leader()).writes.create_stream("s", {}, timeout_s=60)
     await cluster.append(b"a")
-    with pytest.raises(MembershipConflict, match="founds none"):
+    with pytest.raises(MembershipConflict, match="cannot bootstrap: this node has data"):
         await members.found(["n3"], timeout_s=60)
 
     await cluster.start("n3")

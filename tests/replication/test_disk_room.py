@@ -149,7 +149,8 @@ BUSY = Limits(
 )
 LINK_BYTES = 200_000
 """The size of a large transaction, and the room of a disk that cannot settle it."""
-WAITS, STANDS = "a large transaction waits for room", "applies nothing until there is room"
+WAITS = "a large transaction is waiting for disk space"
+STANDS = "applying entries is paused until disk space is freed"
 
 
 async def with_link(

@@ -137,7 +137,7 @@ async def test_a_copy_that_takes_over_elsewhere_stops_nothing(
         for message in (hello, Refusal("replaced", False, succession)):
             writer.write(b"".join(encode_frame(message)))
         links = cluster.running["n1"]._peers
-        await until(lambda: links._turned_away.get("n4", "").startswith("the same data"), "a no")
+        await until(lambda: links._turned_away.get("n4", "").startswith("this data is"), "a no")
         writer.close()
         await cluster.append(b"b")
         assert not any(each.status.fenced_by for each in cluster.running.values())
@@ -163,13 +163,13 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
     await cluster.stop("n1", "n3")
 
     n1, n3 = (str(cluster.folder_of(name)) for name in ("n1", "n3"))
-    with pytest.raises(NotConfirmed, match="lacks: 1 of s"):
+    with pytest.raises(NotConfirmed, match="missing from the new cluster: 1 of s"):
         rejoin(n1)
     with pytest.raises(NotConfirmed, match="is fenced by"):
         overrule(n1, old)
     assert fence_in(n1).new_cluster_id == new.status.cluster_id
     assert (rejoin(n1, discards=True).discarded, rejoin(n3).discarded) == ({"s": 1}, {})
-    with pytest.raises(NotConfirmed, match="has been passed to cluster"):
+    with pytest.raises(NotConfirmed, match="is already assigned to cluster"):
         rejoin(n1, discards=True)
     cluster.initial_members.append("n4")
     new._engine.background.persistence.renew()
@@ -209,7 +209,7 @@ async def test_what_is_unshared_is_told_apart_within_a_compacted_batch(
 
     done = await cute_here("log", "export", str(folder), "--stream", "t", "--unshared")
     assert [json.loads(line)["offset"] for line in done.stdout.splitlines()] == [*range(4, 16)]
-    with pytest.raises(NotConfirmed, match="lacks: 12 of t"):
+    with pytest.raises(NotConfirmed, match="missing from the new cluster: 12 of t"):
         rejoin(str(folder))
 
 
@@ -247,5 +247,5 @@ async def test_rejoin_names_streams_as_the_export_takes_them(make_cluster: MakeC
     name = (await cluster.leader()).id
     await take_over(cluster, old)
     await cluster.stop(name)
-    with pytest.raises(NotConfirmed, match=r"lacks: 2 of clicks \(3 partitions\)\. Save"):
+    with pytest.raises(NotConfirmed, match=r"cluster: 2 of clicks \(3 partitions\)\. Save"):
         rejoin(str(cluster.folder_of(name)))

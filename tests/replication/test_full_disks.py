@@ -136,7 +136,7 @@ async def test_other_commands_leave_the_room_for_a_deletion(
     fill(cluster)
     await refuses_appends(cluster)
     leader = await cluster.leader()
-    with pytest.raises(DiskFull, match="only for commands that free space"):  # noqa: PT012
+    with pytest.raises(DiskFull, match="only commands that free space"):  # noqa: PT012
         for _ in range(1000):
             await leader.writes.create_stream("t", {"x": "x" * 20_000}, timeout_s=60)
     await leader.writes.delete_stream("s", timeout_s=60)

@@ -113,7 +113,7 @@ async def test_a_promotion_that_waits_can_be_cancelled(make_cluster: MakeCluster
         cluster.addresses[name] = ("127.0.0.1", port)
     await add(cluster, "n4", "learner")
     cancel = f"`cute cluster add n4 127.0.0.1:{cluster.addresses['n4'][1]} --role learner` cancels"
-    with pytest.raises(OutcomeUnknown, match=f"n4 has not caught up.*goes on by itself.*{cancel}"):
+    with pytest.raises(OutcomeUnknown, match=f"n4 has not caught up.*in the background.*{cancel}"):
         await add(cluster, "n4", timeout_s=0.5)
     with pytest.raises(MembershipConflict, match=f"n4 is still catching up.*{cancel}"):
         await add(cluster, "n5", "learner")
@@ -200,7 +200,7 @@ async def test_nobody_is_removed_whom_the_majority_needs(make_cluster: MakeClust
         lambda: (leader._engine.core.last_seen_s(lost) or 0) > timing.check_quorum_s,
         "the leader to take the stopped node for lost",
     )
-    with pytest.raises(MembershipConflict, match="alive"):
+    with pytest.raises(MembershipConflict, match="no reachable majority"):
         await leader.members.remove(needed, timeout_s=60)
     await leader.members.remove(lost, timeout_s=60)
     await leader.members.remove(needed, timeout_s=60)
@@ -211,7 +211,7 @@ async def test_a_node_moves_to_another_address(make_cluster: MakeCluster) -> Non
     name = next(n for n, node in cluster.running.items() if not node.status.is_leader)
     at = ("127.0.0.1", free_ports(1)[0])
     leader = await cluster.leader()
-    with pytest.raises(MembershipConflict, match="alive"):
+    with pytest.raises(MembershipConflict, match="still running"):
         await leader.members.add(name, at, "voter", timeout_s=60)
     await cluster.stop(name)
     cluster.addresses[name] = at
@@ -246,7 +246,7 @@ async def test_an_empty_disk_under_an_old_id_counts_only_after_it_has_caught_up(
     caplog.set_level(logging.INFO, logger="cute_logger.replication.raft.core")
 
     def steps() -> list[str]:
-        changes = [r for r in caplog.records if r.message == "changes members"]
+        changes = [r for r in caplog.records if r.message == "changing membership"]
         return [vars(change)["members"][name] for change in changes]
 
     cluster = await make_cluster()
@@ -296,7 +296,7 @@ async def test_a_second_process_under_a_used_id_is_turned_away(
             lambda: [r for r in caplog.records if r.message == "another node refuses this one"],
             "the twin to be told",
         )
-        assert any("is alive" in vars(r).get("reason", "") for r in caplog.records)
+        assert any("is running" in vars(r).get("reason", "") for r in caplog.records)
         await cluster.append(b"x")
         assert await cluster.values(name) == [b"x"]
         assert twin.status.leader_id is None
@@ -325,7 +325,7 @@ async def test_all_restart_with_the_members_that_the_log_knows(
     await cluster.start("n2", "n3", "n4")
     await cluster.leader()
     await all_see(cluster, voters("n2", "n3", "n4"))
-    assert any("settings name other members" in record.message for record in caplog.records)
+    assert any("configured members differ" in record.message for record in caplog.records)
     await cluster.stop("n2")
     await cluster.append(b"b")
     assert await cluster.values("n4") == [b"a", b"b"]

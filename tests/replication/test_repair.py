@@ -145,7 +145,7 @@ async def test_where_all_copies_are_rotten_only_that_is_refused_until_one_is_bac
             with pytest.raises(Unreadable) as refused:
                 await node.reads.read("s", lost.base_offset, bytes_max=1)
         assert refused.value.facts["offset"] == lost.base_offset
-        assert refused.value.detail.count("'s is damaged") == 2
+        assert refused.value.detail.count("(damaged)") == 2
         an_index_interval_on = lost.next_offset + 10
         assert (await node.reads.read("s", an_index_interval_on, bytes_max=1)).batches
         assert (await node.reads.read("s", lost.base_offset - 1, bytes_max=1)).batches
@@ -253,7 +253,7 @@ async def test_a_node_alone_cannot_mend_and_says_so_at_once(make_cluster: MakeCl
     flip(stores(cluster, "n1")[0], 60)
     node = cluster.running["n1"]
     async with asyncio.timeout(ANSWER_S):
-        with pytest.raises(Unreadable, match="there is none"):
+        with pytest.raises(Unreadable, match="other replicas: none"):
             await node.reads.read("s", 0, bytes_max=1)
 
 

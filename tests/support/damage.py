@@ -45,7 +45,7 @@ async def flip_bit(arena: Arena, load: Load, name: str, *, folder: str, pattern:
     flip_random_bit(_newest(arena.cluster.data_of(name), folder), pattern)
     logged = len(arena.cluster.log_of(name))
     await _start_and_serve(arena, load, name)
-    was_set_aside = "sets it aside" in arena.cluster.log_of(name)[logged:]
+    was_set_aside = "setting it aside" in arena.cluster.log_of(name)[logged:]
     load.remarks.append("fetched anew" if was_set_aside else "served all")
 
 

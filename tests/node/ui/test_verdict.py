@@ -97,17 +97,17 @@ async def test_what_nodes_repeat_is_one_event(say) -> None:
         return {"at": minute * 60_000, "level": "warning", "event": event, "facts": facts}
 
     facts = {"node": "n3", "runbook": "docs/runbooks/peer-down.md"}
-    lines = [line(n, "a node is not heard", **facts, for_s=60 * n) for n in (0, 1, 2)]
-    lines += [line(3, "over: a node is not heard", **facts), line(4, "elected")]
-    lines += [line(5, "a node is not heard", **facts, for_s=0)]
+    lines = [line(n, "a node is unreachable", **facts, for_s=60 * n) for n in (0, 1, 2)]
+    lines += [line(3, "over: a node is unreachable", **facts), line(4, "elected")]
+    lines += [line(5, "a node is unreachable", **facts, for_s=0)]
     shown = await say.tab.evaluate(MERGED, [["n1", {"events": lines}], ["n2", {"events": lines}]])
     told = [(each["event"], each["nodes"]) for each in shown]
     assert told == [
-        ("a node is not heard", ["n1", "n2"]),
+        ("a node is unreachable", ["n1", "n2"]),
         ("elected", ["n2"]),
         ("elected", ["n1"]),
-        ("over: a node is not heard", ["n1", "n2"]),
-        ("a node is not heard", ["n1", "n2"]),
+        ("over: a node is unreachable", ["n1", "n2"]),
+        ("a node is unreachable", ["n1", "n2"]),
     ]
     assert (shown[-1]["at"], shown[-1]["facts"]["for_s"]) == (0, 120)
 

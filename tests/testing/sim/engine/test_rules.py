@@ -294,7 +294,7 @@ def the_entry_that_founded_the_cluster_is_never_overwritten(lone: Lone) -> bool:
     lone.restart(Members("n0", "", initial_members))
     entries = [Entry(NOOP, 1, 1), Entry(MEMBERS + encode_config(initial_members), 2, 1)]
     lone.tell("n1", AppendEntries(1, 1, 0, 0, 0, entries))
-    with pytest.raises(BaseException, match="founded"):
+    with pytest.raises(BaseException, match="bootstrap entry"):
         lone.tell("n2", AppendEntries(2, 1, 0, 0, 0, [Entry(NOOP, 1, 2)]))
     return lone.journal.term_at(1) == 1
 
