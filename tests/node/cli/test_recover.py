@@ -87,7 +87,7 @@ def test_force_does_not_warn_of_other_members(
         words = ("--id", "n1", "--cluster", CLUSTER, "--confirm", before["cluster_id"])
         assert cute("force", str(folder), *words) == 0
         capsys.readouterr()
-    assert "other members" not in caplog.text
+    assert "configured members differ" not in caplog.text
 
 
 @as_root
