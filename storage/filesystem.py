@@ -199,7 +199,7 @@ class OsFile:
                 except OSError as error:
                     raise self._named(error) from None
                 if written <= 0:
-                    raise OSError(errno.EIO, "the disk took none of the bytes")
+                    raise OSError(errno.EIO, "write made no progress (0 bytes written)")
                 position += written
                 waiting = _rest(waiting, written)
 

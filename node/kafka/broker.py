@@ -131,7 +131,7 @@ class Broker:
         """Raise NotLeader or NoLeader unless this node leads."""
         leader = self.context.live_replica().status.leader_id
         if not self.is_leading:
-            raise NoLeader("nobody leads right now") if leader is None else NotLeader(leader)
+            raise NoLeader("no leader is available") if leader is None else NotLeader(leader)
 
 
 def node_numbers(names: Collection[str]) -> dict[str, int]:

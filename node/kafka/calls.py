@@ -58,9 +58,9 @@ class Call:
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
         """Check the caller's rights. Raises Problem `forbidden`; Refusal for a bad group name."""
         if group is not None and not GROUP_NAME.fullmatch(group):
-            raise Refusal(INVALID_GROUP, "wanted 1 to 249 of A-Z, a-z, 0-9, '.', '_' and '-'")
+            raise Refusal(INVALID_GROUP, "group id must be 1 to 249 characters of [A-Za-z0-9._-]")
         if role != "read" and stream in SYSTEMS:
-            raise Problem("forbidden", f"{stream} is the system's")
+            raise Problem("forbidden", f"{stream} is a read-only system stream")
         self.caller.check(role, stream=stream, group=group)
 
     def name_of(self, topic: Values) -> str:

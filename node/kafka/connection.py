@@ -97,7 +97,7 @@ class KafkaConnection(BinaryConnection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         super().connection_made(transport)
         if self._slot.is_surplus:
-            self._end(f"{self._context.connections} connections are open")
+            self._end(f"too many connections: {self._context.connections} are open")
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -130,7 +130,7 @@ class KafkaConnection(BinaryConnection):
                 self._slot.heard()
                 self._begin(data)
         except UnsupportedRequest as error:
-            self._broker.tell_once(f"a Kafka client wants what there is not: {error}")
+            self._broker.tell_once(f"unsupported Kafka request: {error}")
             self._end(None)
         except MalformedRequest as error:
             self._end(str(error))
@@ -164,7 +164,7 @@ class KafkaConnection(BinaryConnection):
             is_small = self._caller is STRANGER or self._is_token_next
             size_max = HEAD_BYTES_MAX if is_small else REQUEST_BYTES_MAX
             if not 0 < size <= size_max:
-                raise MalformedRequest(f"{size} bytes; at most {size_max} are taken")
+                raise MalformedRequest(f"expected a request of 1 to {size_max} bytes, got {size}")
             whole_max = min(self._size_max, self._context.bodies.bytes_max)
             if size <= whole_max:
                 return size
@@ -341,7 +341,7 @@ class KafkaConnection(BinaryConnection):
         if not self._answers:
             self._slot.rest()
             if self._origin.is_refused:
-                self._end("it may carry delayed requests of an earlier transaction")
+                self._end("the connection may carry delayed requests of an earlier transaction")
         self._work()
 
     def _give_back(self) -> None:
@@ -360,7 +360,7 @@ class KafkaConnection(BinaryConnection):
             return
         if reason is not None:
             extra = {"client": address_of(self._transport), "reason": reason}
-            logger.info("a Kafka client's connection is closed", extra=extra)
+            logger.info("closed a Kafka client's connection", extra=extra)
         self._is_closing = True
         self._transport.close()
 

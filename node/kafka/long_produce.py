@@ -66,14 +66,18 @@ class LongProduce:
         self.left -= reader.at
         self._field_bytes_left -= reader.at
         if self._field_bytes_left < 0:
-            raise MalformedRequest(f"more than {OTHERS_BYTES_MAX} bytes that are no records")
+            raise MalformedRequest(
+                f"Produce fields other than records exceed {OTHERS_BYTES_MAX} bytes"
+            )
         if self._partition is None:
             if self.left:
-                raise MalformedRequest(f"{self.left} bytes behind the end of a Produce")
+                raise MalformedRequest(f"{self.left} trailing bytes after a Produce request")
             return 0
         size: int = self._partition["size"]
         if size > self.left:
-            raise MalformedRequest(f"a batch of {size} bytes in the last {self.left} of a Produce")
+            raise MalformedRequest(
+                f"batch of {size} bytes exceeds the {self.left} bytes left in the Produce request"
+            )
         if size > self._batch_bytes_max:  # its header tells the handler whose batch it refuses
             self._skipped = size - KAFKA_HEADER_SIZE
         return size - self._skipped
@@ -100,7 +104,7 @@ class LongProduce:
     def _count(self, reader: Reader) -> int:
         count = reader.length(SIZE)
         if not 0 <= count <= self._members_left:
-            raise MalformedRequest(f"an array of {count} in a Produce")
+            raise MalformedRequest(f"invalid array length {count} in a Produce request")
         self._members_left -= count
         return count
 

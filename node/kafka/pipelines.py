@@ -31,7 +31,7 @@ class Sent(NamedTuple):
         """Wait for its outcome. Raises Throttled unless it was taken."""
         done, _ = await asyncio.wait([self.is_taken], timeout=timeout_s)
         if not (done and self.is_taken.result()):
-            raise Throttled("a batch before it has to come again")
+            raise Throttled("an earlier batch must be retried first")
 
 
 class Pipelines:

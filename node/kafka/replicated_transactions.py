@@ -104,7 +104,7 @@ class ReplicatedTransactions:
             had_parts = connection is None or self._held.had_parts(holder)
             if had_parts is not None:
                 self._note(holder, _ENDED if had_parts else connection)
-                raise TransactionEnded("its transaction is lost: begin it again")
+                raise TransactionEnded("the transaction was lost: begin it again")
         self._note(holder, _BEGUN)
 
     async def _begin(self, holder: Holder, timeout_s: float) -> None:
@@ -118,7 +118,7 @@ class ReplicatedTransactions:
     async def hold(self, holder: Holder, sequence: int, append: Append, timeout_s: float) -> None:
         with self._parts_of(holder, [(append.stream, sequence)]):
             if overtakes(self._unlogged.get(holder, ()), append.stream, sequence):
-                raise OutOfOrderSequence("a batch before it has to come again")
+                raise OutOfOrderSequence("an earlier batch must be retried first")
             await self._held.hold(holder, sequence, append, timeout_s=timeout_s)
 
     async def hold_offsets(
@@ -136,7 +136,7 @@ class ReplicatedTransactions:
         """Refuse a part that comes late; in a failed transaction, with the error that failed it."""
         if self._is_over(holder):
             self._context.live_replica().producers.state(holder)
-            raise ProducerExpired("its transaction has ended: begin the next one")
+            raise ProducerExpired("the transaction has ended: begin a new one")
         try:
             yield
         except TransactionEnded as failed:
@@ -187,7 +187,7 @@ class ReplicatedTransactions:
     async def commit(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) is _BEGUN
         if holder in self._unlogged:
-            error = REQUEST_TIMED_OUT, "a part of it was refused, and did not come again"
+            error = REQUEST_TIMED_OUT, "a write in the transaction was refused and not retried"
             parts = list(self._unlogged[holder])
             await self._held.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
         # At once: an abort behind a commit whose answer was lost must not pass for an empty one's.

@@ -126,7 +126,9 @@ class Transactions:
             is_behind = (expected - sequence) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2
             if is_behind and part not in producer.refused:
                 return  # it is here already
-            raise OutOfOrderSequence(f"sequence {expected} is next", expected=expected)
+            raise OutOfOrderSequence(
+                f"expected sequence {expected}, got {sequence}", expected=expected
+            )
         self._take(producer, len(append.body))
         producer.appends.append(append)
         producer.sequences[append.stream] = (sequence + append.count) % KAFKA_SEQUENCES
@@ -190,7 +192,7 @@ class Transactions:
             # Told that a batch is too large, some clients would send it again in parts.
             raise Refusal(
                 POLICY_VIOLATION,
-                f"a transaction of {producer.size + size} bytes; at most {limit} are kept",
+                f"transaction of {producer.size + size} bytes exceeds the limit of {limit}",
             )
         self._budget.take(size)
         producer.size += size
@@ -201,7 +203,7 @@ class Transactions:
         if producer is not None and producer.epoch > holder[1]:
             raise ProducerFenced(f"the producer's epoch is {producer.epoch}", epoch=producer.epoch)
         if producer is None or producer.timer is None or producer.epoch != holder[1]:
-            raise ProducerExpired("its transaction is lost: begin it again")
+            raise ProducerExpired("the transaction was lost: begin it again")
         if producer.refusal is not None:
             raise Refusal(producer.refusal.number, producer.refusal.detail)
         return producer
@@ -220,7 +222,7 @@ class Transactions:
             raise TransactionEnded(refusal.detail) from None
         if producer.refused:
             self._drop(holder[0])
-            raise TransactionEnded("a part of it was refused, and did not come again")
+            raise TransactionEnded("a write in the transaction was refused and not retried")
         transaction = Transaction(
             producer.appends, list(producer.commits.values()), producer=holder
         )

@@ -36,7 +36,7 @@ class WakeUps:
 
         def wake_up() -> None:
             del self._timers[holder]
-            close("its offsets did not come; this makes librdkafka look for their coordinator")
+            close("TxnOffsetCommit did not arrive: forcing librdkafka to look up the coordinator")
 
         self.cancel(holder)
         self._timers[holder] = asyncio.get_running_loop().call_later(PATIENCE_S, wake_up)

@@ -221,7 +221,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
             rows = [row[:4] for row in sparse]
             offsets = [self.base_offset + row[4] for row in sparse]
         if len(rows) != self.count:
-            raise CorruptBatch(None, 0, f"{len(rows)} records where the header says {self.count}")
+            raise CorruptBatch(None, 0, f"expected {self.count} records, got {len(rows)}")
         return offsets, rows
 
     def newest_timestamp(self) -> int:
@@ -270,11 +270,11 @@ def build_batch(
     """
     size = BATCH_HEADER_SIZE + len(body)
     if span is None and count < 1:
-        raise ValueError("a batch holds one record at least")
+        raise ValueError("a batch must contain at least one record")
     span = count if span is None else span
     assert max(1, count) <= span
     if size > BATCH_BYTES_MAX:
-        raise ValueError(f"a batch of {size} bytes is above {BATCH_BYTES_MAX}")
+        raise ValueError(f"batch of {size} bytes exceeds the limit of {BATCH_BYTES_MAX}")
     fields = (
         MAGIC,
         VERSION,
@@ -296,7 +296,7 @@ def build_batch(
     try:
         rest = _REST.pack(*fields[:9], term | number << 32, *fields[10:])
     except struct.error as error:
-        raise ValueError(f"batch header: {error}") from error
+        raise ValueError(f"invalid batch header: {error}") from error
     crc = crc32c(body, crc32c(rest))
     return Batch(crc, *fields, b"".join((_CRC.pack(crc), rest, body)))
 
@@ -309,15 +309,17 @@ def parse_batch(buffer: Buffer, position: int = 0) -> Batch:
     """
     remaining = len(buffer) - position
     if remaining < BATCH_HEADER_SIZE:
-        raise IncompleteBatch(None, position, f"{remaining} bytes are no header")
+        raise IncompleteBatch(None, position, f"truncated batch header: only {remaining} bytes")
     header = _HEADER.unpack_from(buffer, position)
     crc, magic, version, _codec, size, count, span = header[:7]
     if magic != MAGIC or version != VERSION:
-        raise CorruptBatch(None, position, f"magic {magic:#06x}, version {version}")
+        reason = f"invalid batch header: magic {magic:#06x}, version {version}"
+        raise CorruptBatch(None, position, reason)
     if not BATCH_HEADER_SIZE <= size <= BATCH_BYTES_MAX or not max(1, count) <= span:
-        raise CorruptBatch(None, position, f"size {size}, count {count}, span {span}")
+        reason = f"invalid batch header: size {size}, count {count}, span {span}"
+        raise CorruptBatch(None, position, reason)
     if remaining < size:
-        raise IncompleteBatch(None, position, f"{remaining} of {size} bytes")
+        raise IncompleteBatch(None, position, f"truncated batch: {remaining} of {size} bytes")
     data: bytes | memoryview
     if size < VIEW_BYTES_MIN and isinstance(buffer, bytes):
         data = buffer[position : position + size]
@@ -379,8 +381,9 @@ def batch_size(buffer: Buffer, position: int) -> int:
     but no checksum has confirmed it.
     """
     if len(buffer) - position < BATCH_HEADER_SIZE:
-        raise IncompleteBatch(None, position, "no whole header")
+        raise IncompleteBatch(None, position, "truncated batch header")
     _crc, magic, version, _codec, size = _HEADER.unpack_from(buffer, position)[:5]
     if (magic, version) != (MAGIC, VERSION) or not BATCH_HEADER_SIZE <= size <= BATCH_BYTES_MAX:
-        raise CorruptBatch(None, position, f"magic {magic:#06x}, version {version}, size {size}")
+        reason = f"invalid batch header: magic {magic:#06x}, version {version}, size {size}"
+        raise CorruptBatch(None, position, reason)
     return int(size)

@@ -61,7 +61,7 @@ def unpack(codec: int, body: Buffer, bytes_max: int) -> Buffer:
     """
     if codec == CODEC_NONE:
         if len(body) > bytes_max:
-            raise UnpacksTooLarge(None, 0, f"a body of more than {bytes_max} bytes")
+            raise UnpacksTooLarge(None, 0, f"batch body exceeds {bytes_max} bytes")
         return body
     if codec == CODEC_ZSTD:
         return unpack_zstd(body, bytes_max, ZSTD_WINDOW_LOG_MAX)

@@ -33,7 +33,7 @@ def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
     """
     library = zstd()
     if bytes(body[:4]) != _ZSTD_MAGIC:
-        raise CorruptBatch(None, 0, "zstd: no frame")
+        raise CorruptBatch(None, 0, "zstd: not a frame (bad magic number)")
     options = {library.DecompressionParameter.window_log_max: window_log_max}
     decompressor = library.ZstdDecompressor(options=options)
     try:
@@ -46,7 +46,7 @@ def unpack_zstd(body: Buffer, bytes_max: int, window_log_max: int) -> bytes:
 def unpack_lz4(body: Buffer, bytes_max: int) -> bytes:
     """Decompress one lz4 frame. Raises UnpacksTooLarge, CorruptBatch."""
     if bytes(body[:4]) != _LZ4_MAGIC:
-        raise CorruptBatch(None, 0, "lz4: no frame")
+        raise CorruptBatch(None, 0, "lz4: not a frame (bad magic number)")
     decompressor = lz4().LZ4FrameDecompressor()
     # The library allocates the whole limit up front, so bound it by the best possible ratio.
     yield_max = min(bytes_max + 1, _LZ4_RATIO_MAX * len(body))
@@ -75,7 +75,7 @@ def unpack_snappy(body: Buffer, bytes_max: int) -> bytes:
     while at < len(view):
         end = at + 4 + int.from_bytes(view[at : at + 4], "big")
         if end > len(view):
-            raise CorruptBatch(None, 0, "snappy: its last block ends early")
+            raise CorruptBatch(None, 0, "snappy: last block is truncated")
         parts.append(_unpack_snappy_text(view[at + 4 : end], bytes_max))
         bytes_max -= len(parts[-1])
         at = end
@@ -86,7 +86,7 @@ def _unpack_snappy_text(body: Buffer, bytes_max: int) -> bytes:
     library = cramjam()
     try:
         if library.snappy.decompress_raw_len(body) > bytes_max:
-            raise UnpacksTooLarge(None, 0, f"unpacks to more than {bytes_max} bytes")
+            raise UnpacksTooLarge(None, 0, f"decompressed size exceeds {bytes_max} bytes")
         return bytes(library.snappy.decompress_raw(body))
     except library.DecompressionError as error:
         raise CorruptBatch(None, 0, str(error)) from error
@@ -95,11 +95,11 @@ def _unpack_snappy_text(body: Buffer, bytes_max: int) -> bytes:
 def _checked(plain: bytes, decompressor: Any, bytes_max: int) -> bytes:
     # Decompressors are asked for one byte above the limit: that byte shows the excess.
     if len(plain) > bytes_max:
-        raise UnpacksTooLarge(None, 0, f"unpacks to more than {bytes_max} bytes")
+        raise UnpacksTooLarge(None, 0, f"decompressed size exceeds {bytes_max} bytes")
     if not decompressor.eof:
-        raise CorruptBatch(None, 0, "its frame ends early")
+        raise CorruptBatch(None, 0, "compressed frame is truncated")
     if decompressor.unused_data:
-        raise CorruptBatch(None, 0, "something follows its frame")
+        raise CorruptBatch(None, 0, "trailing bytes after the compressed frame")
     return plain
 
 

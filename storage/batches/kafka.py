@@ -139,17 +139,17 @@ class KafkaBatch(msgspec.Struct, frozen=True, gc=False):
 def parse_kafka_batch(data: Buffer) -> KafkaBatch:
     """Check the header and checksum of a client's batch, not its records. Raises BadKafkaBatch."""
     if len(data) <= _CRC_END:
-        raise BadKafkaBatch(CORRUPT_MESSAGE, f"{len(data)} bytes are no batch")
+        raise BadKafkaBatch(CORRUPT_MESSAGE, f"truncated record batch: only {len(data)} bytes")
     # The magic comes first: older formats have it at the same byte, in a shorter header.
     if data[16] != _MAGIC:
         raise BadKafkaBatch(
-            UNSUPPORTED_FOR_MESSAGE_FORMAT, f"records of format {data[16]}; wanted {_MAGIC}"
+            UNSUPPORTED_FOR_MESSAGE_FORMAT, f"expected message format {_MAGIC}, got {data[16]}"
         )
     if len(data) < KAFKA_HEADER_SIZE:
-        raise BadKafkaBatch(CORRUPT_MESSAGE, f"{len(data)} bytes are no batch")
+        raise BadKafkaBatch(CORRUPT_MESSAGE, f"truncated record batch: only {len(data)} bytes")
     batch = header_of(data)
     if batch.length != len(data) - _LENGTH_END:
-        reason = f"one batch of {len(data)} bytes is wanted; it says {batch.length + _LENGTH_END}"
+        reason = f"expected one batch of {len(data)} bytes, got one of {batch.length + _LENGTH_END}"
         raise BadKafkaBatch(INVALID_RECORD, reason)
     if crc32c(memoryview(data)[_CRC_END:]) != batch.crc:
         raise BadKafkaBatch(CORRUPT_MESSAGE, "checksum mismatch")
@@ -164,23 +164,27 @@ def header_of(data: Buffer) -> KafkaBatch:
 
 def _check(batch: KafkaBatch) -> None:
     if batch.count > KAFKA_RECORDS_MAX:
-        reason = f"{batch.count} records in a batch; at most {KAFKA_RECORDS_MAX}"
+        reason = f"batch of {batch.count} records exceeds the limit of {KAFKA_RECORDS_MAX}"
         raise BadKafkaBatch(MESSAGE_TOO_LARGE, reason)
     if batch.count < 1 or batch.last_offset_delta != batch.count - 1:
-        reason = f"{batch.count} records whose last is number {batch.last_offset_delta}"
+        reason = (
+            f"invalid record count {batch.count} for last offset delta {batch.last_offset_delta}"
+        )
         raise BadKafkaBatch(INVALID_RECORD, reason)
     room = len(batch.data) - KAFKA_HEADER_SIZE
     if not batch.compression and batch.count * _RECORD_BYTES_MIN > room:
-        raise BadKafkaBatch(INVALID_RECORD, f"{batch.count} records in {room} bytes")
+        raise BadKafkaBatch(INVALID_RECORD, f"{batch.count} records cannot fit in {room} bytes")
     if batch.attributes & _CONTROL:
-        raise BadKafkaBatch(INVALID_RECORD, "control batches are not a client's")
+        raise BadKafkaBatch(INVALID_RECORD, "clients may not write control batches")
     if batch.attributes & _BROKER_TIME:
-        raise BadKafkaBatch(INVALID_TIMESTAMP, "its records have no timestamps of their own")
+        raise BadKafkaBatch(
+            INVALID_TIMESTAMP, "expected timestamp type CreateTime, got LogAppendTime"
+        )
     if batch.compression and batch.compression not in _UNPACK:
-        reason = f"unknown compression {batch.compression}"
+        reason = f"unknown compression type {batch.compression}"
         raise BadKafkaBatch(UNSUPPORTED_COMPRESSION_TYPE, reason)
     if batch.producer_id >= 0 and (batch.producer_epoch < 0 or batch.base_sequence < 0):
-        raise BadKafkaBatch(INVALID_RECORD, "a producer without an epoch or a sequence")
+        raise BadKafkaBatch(INVALID_RECORD, "batch has a producer id but no epoch or sequence")
 
 
 def build_kafka_batch(
@@ -206,13 +210,13 @@ def build_kafka_batch(
 def kept_kafka_batch(body: Buffer) -> KafkaBatch:
     """Return the Kafka batch stored as `body`; it may have holes. Raises CorruptBatch."""
     if len(body) < KAFKA_HEADER_SIZE:
-        raise CorruptBatch(None, 0, f"{len(body)} bytes are no Kafka batch")
+        raise CorruptBatch(None, 0, f"truncated Kafka batch: only {len(body)} bytes")
     batch = header_of(body)
     if batch.base_offset < 0 or not 0 < batch.count <= min(
         batch.last_offset_delta + 1, KAFKA_RECORDS_MAX
     ):
         reason = f"{batch.count} records at {batch.last_offset_delta + 1} offsets"
-        raise CorruptBatch(None, 0, f"a Kafka batch of {reason}")
+        raise CorruptBatch(None, 0, f"invalid Kafka batch: {reason}")
     return batch
 
 

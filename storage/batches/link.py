@@ -61,4 +61,4 @@ def resolved(link: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
         due = placed.next_offset
         yield placed
     if due != link.next_offset:
-        raise CorruptBatch(None, 0, f"the side of a link lacks the record for offset {due}")
+        raise CorruptBatch(None, 0, f"staging stream is missing the record for offset {due}")

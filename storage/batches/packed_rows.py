@@ -43,7 +43,7 @@ def one_row(body: Buffer, number: int, count: int) -> Row:
     try:
         return _second_decoder.decode(b"".join((heads, body[_HEAD_BYTES.get(body[0], 1) :]))).row
     except (msgspec.MsgspecError, UnicodeDecodeError, IndexError) as error:
-        raise CorruptBatch(None, 0, f"records: {error}") from error
+        raise CorruptBatch(None, 0, f"invalid records: {error}") from error
 
 
 class PackedRows:
@@ -54,9 +54,9 @@ class PackedRows:
         try:
             self._rows = _finder.decode(body)
         except msgspec.MsgspecError as error:
-            raise CorruptBatch(None, 0, f"records: {error}") from error
+            raise CorruptBatch(None, 0, f"invalid records: {error}") from error
         if len(self._rows) != count:
-            reason = f"{len(self._rows)} records where the header says {count}"
+            reason = f"expected {count} records, got {len(self._rows)}"
             raise CorruptBatch(None, 0, reason)
         self._span = span
         self._is_dense = count == span
@@ -81,7 +81,7 @@ class PackedRows:
                 return number, _row_decoder.decode(packed)
             row = _sparse_row_decoder.decode(packed)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-            raise CorruptBatch(None, 0, f"records: {error}") from error
+            raise CorruptBatch(None, 0, f"invalid records: {error}") from error
         if not number <= row[4] < self._span:
-            raise CorruptBatch(None, 0, f"records: offset {row[4]} of {self._span}")
+            raise CorruptBatch(None, 0, f"invalid offset delta {row[4]} in a span of {self._span}")
         return row[4], row[:4]

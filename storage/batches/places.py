@@ -49,9 +49,9 @@ def decode_places(body: Buffer, base_offset: int, span: int) -> list[PlacedRun]:
     try:
         numbers = _decoder.decode(memoryview(body)[_SIZE_BYTES : _table_end(body)])
     except msgspec.MsgspecError as error:
-        raise CorruptBatch(None, 0, f"places: {error}") from error
+        raise CorruptBatch(None, 0, f"invalid position table: {error}") from error
     if len(numbers) % 3 or sum(numbers[::3]) != span or min(numbers[::3]) < 1:
-        raise CorruptBatch(None, 0, f"places: they do not cover {span} offsets")
+        raise CorruptBatch(None, 0, f"position table does not cover the batch's {span} offsets")
     runs: list[PlacedRun] = []
     end, index = base_offset, 0
     for at in range(0, len(numbers), 3):

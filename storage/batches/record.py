@@ -92,7 +92,7 @@ def decode_rows(body: Buffer) -> list[Row]:
     try:
         return _decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptBatch(None, 0, f"records: {error}") from error
+        raise CorruptBatch(None, 0, f"invalid records: {error}") from error
 
 
 def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:
@@ -103,11 +103,12 @@ def decode_sparse_rows(body: Buffer, span: int) -> list[SparseRow]:
     try:
         rows = _sparse_decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptBatch(None, 0, f"records: {error}") from error
+        raise CorruptBatch(None, 0, f"invalid records: {error}") from error
     before = -1
     for row in rows:
         if not before < row[4] < span:
-            raise CorruptBatch(None, 0, f"records: offset {row[4]} of {span} behind {before}")
+            reason = f"invalid offset delta {row[4]} after {before} in a span of {span}"
+            raise CorruptBatch(None, 0, reason)
         before = row[4]
     return rows
 
@@ -117,7 +118,7 @@ def header_counts(body: Buffer) -> list[int]:
     try:
         return [packed_length(row[2]) for row in _raw_decoder.decode(body)]
     except (msgspec.MsgspecError, RecursionError) as error:
-        raise CorruptBatch(None, 0, f"records: {error}") from error
+        raise CorruptBatch(None, 0, f"invalid records: {error}") from error
 
 
 def packed_length(item: msgspec.Raw) -> int:

@@ -25,7 +25,7 @@ class BitmapReader:
         self._position += batch.count
         bitmap = self._bitmap[position : self._position]
         if len(bitmap) < batch.count:
-            raise WrongBitmap("there are more records than the bitmap knows")
+            raise WrongBitmap("bitmap is shorter than the number of records")
         return bitmap
 
 
@@ -43,7 +43,11 @@ def unpack_bitmap(packed: bytes) -> bytes:
     try:
         bitmap = decompressor.decompress(packed, BITMAP_RECORDS_MAX + 1)
     except zlib.error as error:
-        raise ValueError(f"no bitmap: {error}") from None
-    if not decompressor.eof or len(bitmap) > BITMAP_RECORDS_MAX or bitmap.strip(b"\0\1"):
-        raise ValueError("no bitmap: not whole, too long, or of other bytes than 0 and 1")
+        raise ValueError(f"invalid bitmap: {error}") from None
+    if len(bitmap) > BITMAP_RECORDS_MAX:
+        raise ValueError(f"bitmap exceeds {BITMAP_RECORDS_MAX} records")
+    if not decompressor.eof:
+        raise ValueError("bitmap is truncated")
+    if bitmap.strip(b"\0\1"):
+        raise ValueError("bitmap contains a byte other than 0 or 1")
     return bitmap

@@ -66,7 +66,7 @@ def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
         return b"".join((base_offset.to_bytes(8, "big"), memoryview(body)[8:]))
     records = records_in(batch, BODY_BYTES_MAX)
     if records is None:
-        raise WrongBitmap("a part of what cannot be read is to stay")
+        raise WrongBitmap("bitmap keeps only part of a batch that cannot be decoded")
     kept = b"".join(record for record, stays in zip(records, bitmap, strict=True) if stays)
     packed, attributes = _PACK[batch.compression](kept), batch.attributes
     if KAFKA_HEADER_SIZE + len(packed) > BODY_BYTES_MAX:  # what does not shrink grows a little

@@ -144,20 +144,20 @@ def _next_section(
     """Return the section at `at` and the cursor after it; None at the trailer."""
     position = at.position or len(_MAGIC)
     if not at.position and file.read_at(0, len(_MAGIC)) != _MAGIC:
-        raise Damaged(path, 0, "this is no checkpoint")
+        raise Damaged(path, 0, "not a checkpoint file (bad magic number)")
     head = file.read_at(position, _SECTION.size)
     if len(head) < _SECTION.size:
-        raise Damaged(path, position, "the checkpoint ends too early")
+        raise Damaged(path, position, "checkpoint is truncated")
     length, expected = _SECTION.unpack(head)
     is_trailer = length == _TRAILER_LENGTH
     body_size = _COUNT.size if is_trailer else length
     # Checked before the read, so that a damaged length allocates nothing.
     if body_size > size - position - _SECTION.size:
-        raise Damaged(path, position, "a section is longer than the file")
+        raise Damaged(path, position, "section length exceeds the file size")
     body = file.read_at(position + _SECTION.size, body_size)
     crc = _next_crc(at.crc, head[: _LENGTH.size], body)
     if crc != expected:
-        raise Damaged(path, position, "the section's checksum does not match")
+        raise Damaged(path, position, "section checksum mismatch")
     behind = SectionPlace(position + _SECTION.size + body_size, crc, at.count + 1)
     if not is_trailer:
         return body, behind

@@ -226,15 +226,15 @@ def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
         mark = decode_mark(read_small(files, f"{path}/{NODE_NAME}"))
     except (ValueError, FileNotFoundError, RecursionError) as error:
         check_format(files, path)
-        reason = f"it does not say whose data this is: {error}"
+        reason = f"cannot read the node's identity: {error}"
         raise Damaged(f"{path}/{NODE_NAME}", 0, reason) from None
     if mark.format != FORMAT:
-        raise WrongFormat(path, f"its format is {mark.format}, this version reads {FORMAT}")
+        raise WrongFormat(path, f"expected data format {FORMAT}, got {mark.format}")
     if mark.id != node_id:
-        raise WrongFormat(path, f'it belongs to node "{mark.id}", this one is "{node_id}"')
+        raise WrongFormat(path, f'the folder belongs to node "{mark.id}", not to "{node_id}"')
     # The node mark has a checksum and names the right format, so this file is merely damaged.
     if read_small(files, f"{path}/{FORMAT_NAME}") != FORMAT_TEXT:
-        _logger.warning("the format's name was damaged, writes it anew", extra={"path": path})
+        _logger.warning("rewriting the data folder's damaged format file", extra={"path": path})
         _write(files, f"{path}/{FORMAT_NAME}", FORMAT_TEXT)
     return mark
 
@@ -245,16 +245,16 @@ def check_format(files: FileSystem, path: str) -> None:
     if found != FORMAT_TEXT:
         is_ours = all(files.exists(f"{path}/{name}") for name in _DATA_FOLDERS)
         if is_ours and not _ANY_FORMAT.fullmatch(found):
-            raise Damaged(f"{path}/{FORMAT_NAME}", 0, "it does not say the format")
+            raise Damaged(f"{path}/{FORMAT_NAME}", 0, "invalid format file")
         text = found.decode("utf-8", "replace").strip()
         wanted = FORMAT_TEXT.decode().strip()
-        raise WrongFormat(path, f'its format is "{text}", this version reads "{wanted}"')
+        raise WrongFormat(path, f'expected data format "{wanted}", got "{text}"')
 
 
 def _check_empty(files: FileSystem, path: str) -> None:
     for name in files.listdir(path):
         if name not in _HARMLESS_NAMES and not name.endswith(TEMPORARY_SUFFIX):
-            raise WrongFormat(path, f'it holds "{name}" but does not say its format')
+            raise WrongFormat(path, f'not a data folder: it contains "{name}" but no format file')
 
 
 def read_small(files: FileSystem, path: str) -> bytes:

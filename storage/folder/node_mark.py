@@ -68,5 +68,5 @@ def decode_mark(data: bytes) -> NodeMark:
     """Undo `encode_mark`. Raises ValueError."""
     line, _, rest = data.partition(b"\n")
     if rest != b"%08x\n" % crc32c(line):
-        raise ValueError("its checksum does not match")
+        raise ValueError("checksum mismatch")
     return msgspec.json.decode(line, type=NodeMark)

@@ -139,7 +139,7 @@ class _Look:
         if cursor is None:
             cursor, through = self._stack.enter_context(view.tree.reading(waits=self._waits))
             if cursor is None or through < view.through:
-                raise BadIndex("it is closed or in use, or covers less than it did")
+                raise BadIndex("index is closed or in use, or covers fewer offsets than before")
             self._cursors[view.tree] = cursor
         return cursor
 

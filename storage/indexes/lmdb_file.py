@@ -24,8 +24,8 @@ def why_torn(path: str) -> str | None:
     metas = (_length(head, 0), _length(head, _PAGE_BYTES))
     lengths = [length for length in metas if length is not None]
     if not lengths:
-        return "it is no LMDB file"
-    return f"it has {size} of {max(lengths)} bytes" if size < max(lengths) else None
+        return "not an LMDB file"
+    return f"file is truncated: {size} of {max(lengths)} bytes" if size < max(lengths) else None
 
 
 def _length(head: bytes, position: int) -> int | None:

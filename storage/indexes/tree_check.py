@@ -61,9 +61,9 @@ class TreeCheck:
                 keys = [bytes(key) for key in islice(found, visits_max)]
             for key in keys:
                 if key < self._at:
-                    self.fault = "its entries do not ascend"
+                    self.fault = "index entries are out of order"
                 elif not probe.set_key(key):
-                    self.fault = "an entry is not found where it should be"
+                    self.fault = "an index entry cannot be found by its key"
                 if self.fault is not None:
                     return True
                 self._at = key + b"\0"  # the smallest key above it
@@ -73,6 +73,7 @@ class TreeCheck:
             return False
         if self._seen != self._wanted:
             self.fault = (
-                f"{self._seen.entries} of {self._wanted.entries} entries are there, or others"
+                f"index checksum mismatch: expected {self._wanted.entries} entries, "
+                f"got {self._seen.entries}"
             )
         return True

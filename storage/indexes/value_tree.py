@@ -149,7 +149,10 @@ class ValueIndex:
             else:
                 return index
         logger.warning(
-            "an index is not usable, builds it anew", extra={"path": folder, "reason": reason}
+            "rebuilding unusable index %s: %s",
+            folder,
+            reason,
+            extra={"path": folder, "reason": reason},
         )
         shutil.rmtree(folder)
         index = cls(folder, identity, origin, trees, durable=durable)
@@ -176,7 +179,7 @@ class ValueIndex:
         if os.path.exists(mark):
             with open(mark) as file:
                 if file.read() != boot():
-                    return "the machine went down while it was built"
+                    return "the machine restarted while the index was being built"
         return why_torn(data)
 
     def _open(self, *, backfill: bool) -> None:
@@ -196,7 +199,7 @@ class ValueIndex:
             if meta.version != _VERSION:
                 raise BadIndex(f"expected index format {_VERSION}, got {meta.version}")
             if meta.identity != self._identity:
-                raise BadIndex("it is another index's")
+                raise BadIndex("the file belongs to another index")
             self.through, self.witness, self.origin = meta.through, meta.witness, meta.origin
             self._sum = TreeSum(meta.entries, meta.digest)
         self._show_commit()
@@ -238,11 +241,11 @@ class ValueIndex:
             with _translating_errors():
                 self._renew_snapshot()
             if self._snapshot is None or self._snapshot.through != self.through:
-                raise BadIndex("its file has changed while it was closed")
+                raise BadIndex("the file changed while it was closed")
         except (StorageError, OSError) as error:
             self._snapshot = None
             self._env.close()
-            raise BadIndex(f"its file could not be opened again: {error}") from error
+            raise BadIndex(f"cannot reopen the index file: {error}") from error
         finally:
             self._is_suspended = False
 
@@ -434,7 +437,7 @@ class ValueIndex:
         with self._held_open(), _translating_errors(), self._env.begin() as transaction:
             packed = transaction.get(META_KEY)
         if self.through and packed != self._meta(self.through, self.witness, self._sum):
-            raise BadIndex("it does not say how much is in it")
+            raise BadIndex("index metadata is missing or does not match the last commit")
         return TreeCheck(self.through, self._sum)
 
     def check(self, walk: TreeCheck, visits_max: int) -> bool:
@@ -459,7 +462,7 @@ def _decode(packed: bytes | None) -> _TreeMeta:
     try:
         return msgspec.msgpack.decode(packed or b"", type=_TreeMeta)
     except msgspec.MsgspecError as error:
-        raise BadIndex(f"it does not say what it is: {error}") from None
+        raise BadIndex(f"invalid index metadata: {error}") from None
 
 
 @contextmanager

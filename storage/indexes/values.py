@@ -148,7 +148,7 @@ def source_of(on: str) -> Source:
     if kind == "value" and colon:
         parts = _parts(rest)
         return _source(partial(_inside, parts), is_json=True, is_array=_EACH in parts)
-    raise ValueError("wanted key, header:NAME, header:NAME[] or value:/json/pointer")
+    raise ValueError("expected key, header:NAME, header:NAME[] or value:/json/pointer")
 
 
 def _counted(key: bytes) -> bytes:
@@ -238,13 +238,13 @@ def _elements(header: str) -> list[bytes]:
 
 def _parts(pointer: str) -> list[str]:
     if pointer and not pointer.startswith("/"):
-        raise ValueError("a JSON pointer begins with /")
+        raise ValueError("a JSON pointer must begin with /")
     parts = pointer.split("/")[1:]
     if len(parts) > POINTER_PARTS_MAX:
-        raise ValueError(f"a JSON pointer of more than {POINTER_PARTS_MAX} parts")
+        raise ValueError(f"JSON pointer exceeds {POINTER_PARTS_MAX} parts")
     for part in parts:
         if "~" in part.replace("~0", "").replace("~1", ""):
-            raise ValueError("in a JSON pointer ~ stands as ~0 and / as ~1")
+            raise ValueError("in a JSON pointer, escape ~ as ~0 and / as ~1")
     return [part.replace("~1", "/").replace("~0", "~") for part in parts]
 
 

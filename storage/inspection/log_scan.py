@@ -59,7 +59,7 @@ class LogScan:
         For a compacted segment, `seam` says what the next segment's first batch carries.
         """
         if self.next_offset not in (None, base_offset):
-            reason = f"the segment begins where offset {self.next_offset} is due"
+            reason = f"expected a segment at offset {self.next_offset}, got one at {base_offset}"
             yield self._lost(parts[0].path, 0, reason, is_damage=known_durable > 0)
         if self.next_offset is None:
             self.digest = CHAIN_START if base_offset == 0 else None
@@ -74,7 +74,7 @@ class LogScan:
         if seam is None:
             return
         if self.digest != seam.digest:
-            reason = "its last batch is not what compaction made"
+            reason = "last batch does not match the digest recorded by compaction"
             yield self._lost(parts[-1].path, parts[-1].start, reason, is_damage=known_durable > 0)
         else:
             self.digest = seam.bridge
@@ -92,7 +92,7 @@ class LogScan:
         if not length:
             return
         if not self._files.exists(part.path):
-            raise CorruptBatch(part.path, 0, f"the file is missing; it should have {length} bytes")
+            raise CorruptBatch(part.path, 0, f"file is missing: expected {length} bytes")
         file = self._files.open(part.path)
         store = Store(
             part.path, file, min(file.size(), length), is_dirty=False, is_known_durable=True
@@ -105,17 +105,17 @@ class LogScan:
                     yield PlacedBatch(part.path, part.start + position, batch)
                     position += batch.size
             if store.size < length:
-                reason = f"the file ends here; it should have {length} bytes"
+                reason = f"file is truncated: expected {length} bytes"
                 raise CorruptBatch(part.path, store.size, reason)
         finally:
             store.close()
 
     def _step(self, batch: Batch, path: str, position: int) -> None:
         if self.next_offset not in (None, batch.base_offset):
-            reason = f"base offset {batch.base_offset} where {self.next_offset} is due"
+            reason = f"expected base offset {self.next_offset}, got {batch.base_offset}"
             raise CorruptBatch(path, position, reason)
         if self.digest not in (None, batch.chain):
-            raise CorruptBatch(path, position, "it does not continue the chain of digests")
+            raise CorruptBatch(path, position, "batch does not continue the hash chain")
         self.next_offset, self.digest = batch.next_offset, batch.digest()
 
     def _lost(self, path: str, position: int, reason: str, *, is_damage: bool) -> Finding:
@@ -149,12 +149,12 @@ class IndexCheck:
         if (position, offset) == (placed.position, placed.batch.base_offset - self._base_offset):
             self._number += 1
             return
-        self.fault = f"an entry for offset {self._base_offset + offset} at byte {position}"
-        self.fault += " of the store, where no such batch begins"
+        self.fault = f"the entry for offset {self._base_offset + offset} points to byte {position}"
+        self.fault += " of the segment, where no such batch begins"
         self.position = 8 * self._number
 
     def end(self) -> None:
         """Report entries that are left over after all batches were shown."""
         if self._number < len(self._entries) and self.fault is None:
-            self.fault = "an entry points behind the end of the store"
+            self.fault = "an entry points past the end of the segment"
             self.position = 8 * self._number

@@ -84,19 +84,19 @@ class StoppedFolder:
                 check_format(files, path)
             except Damaged as damage:
                 yield Finding(damage.path, 0, damage.reason)
-            yield Finding(mark_path, 0, f"it does not say whose data this is: {error}")
+            yield Finding(mark_path, 0, f"cannot read the node's identity: {error}")
             return
         if self.mark.format != FORMAT:
-            reason = f"its format is {self.mark.format}, this version reads {FORMAT}"
+            reason = f"expected data format {FORMAT}, got {self.mark.format}"
             raise WrongFormat(path, reason)
         if read_small(files, f"{path}/{FORMAT_NAME}") != FORMAT_TEXT:
-            yield Finding(f"{path}/{FORMAT_NAME}", 0, "it does not name the format")
+            yield Finding(f"{path}/{FORMAT_NAME}", 0, "invalid format file")
         if self.mark.is_moving:
-            reason = "damaged data is being set aside: the next start goes on with it"
+            reason = "damaged data is being set aside: the next start will finish this"
             yield Finding(mark_path, 0, reason, is_damage=False)
         for name in files.listdir(path):
             if name.endswith(ASIDE_SUFFIX):
-                reason = "was set aside as damaged until all is fetched anew: not looked at"
+                reason = "set aside as damaged until all data is fetched again: not checked"
                 yield Finding(f"{path}/{name}", 0, reason, is_damage=False)
 
     def close(self) -> None:
@@ -112,5 +112,5 @@ class StoppedFolder:
 def _why_none(files: FileSystem, path: str) -> str:
     inside = [name for name in files.listdir(path) if files.exists(f"{path}/{name}/{FORMAT_NAME}")]
     if inside:
-        return f"this is no data folder, but holds some: {', '.join(inside)}"
-    return f'this is no data folder: there is no file "{FORMAT_NAME}"'
+        return f"not a data folder, but these subfolders are: {', '.join(inside)}"
+    return f'not a data folder: the file "{FORMAT_NAME}" is missing'

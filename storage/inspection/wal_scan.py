@@ -58,7 +58,7 @@ class WalScan:
                 continue
             if before not in (None, sequence - 1):
                 self.image = None
-                reason = "files before this one are missing, as after a stop that interrupted"
+                reason = "files before this one are missing, probably because a stop interrupted"
                 reason += " their removal: the next start removes the rest"
                 yield Finding(segment.path, 0, reason, is_damage=False)
             behind, is_newest = segments.get(sequence + 1), sequence == sequences[-1]
@@ -97,8 +97,8 @@ class WalScan:
                 self.image = None
                 return
             if torn_bytes and is_newest:
-                reason = f"torn end: the next start cuts {torn_bytes} bytes"
-                reason += " that nobody was promised, or that were here before"
+                reason = f"torn end: the next start truncates {torn_bytes} bytes"
+                reason += " that were never acknowledged, or are left from the file's earlier use"
                 yield Finding(segment.path, position, reason, is_damage=False, index=due)
 
 

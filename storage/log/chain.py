@@ -40,7 +40,8 @@ class Chain:
         if known.seam is None:
             return None
         if known.seam.digest != batch.digest():
-            offset, reason = batch.base_offset, "not what compaction made of the batches here"
+            offset = batch.base_offset
+            reason = "batch does not match the digest recorded by compaction"
             raise self._segments.holding(offset).distrust(offset, reason)
         return known.seam.bridge
 

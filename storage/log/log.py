@@ -134,7 +134,7 @@ class Log:
         for batch in batches:
             assert len(batch.data) == batch.size, "a batch without its body"
             if batch.base_offset != due_offset:
-                raise ValueError(f"base offset {batch.base_offset} where {due_offset} is due")
+                raise ValueError(f"expected base offset {due_offset}, got {batch.base_offset}")
             due_offset = batch.next_offset
         with self._writing():
             rest = list(batches)
@@ -305,7 +305,7 @@ class Log:
         segment = self._kept_segment_of(offset)
         batches = [each for each in parse_all(data)[0] if each.base_offset < segment.next_offset]
         if not batches or batches[0].base_offset != offset:
-            raise BadCopy(f"no batch of offset {offset}")
+            raise BadCopy(f"the copy does not begin with a batch at offset {offset}")
         chain, digest = self.chain.at_segment(segment.base_offset), self.chain.last_digest(segment)
         written = segment.repair(batches, chain, digest)
         with self._writing():
@@ -347,7 +347,7 @@ class Log:
         One that `settles` a link leaves cursors valid: a link is one batch, so none lies inside.
         """
         self._check()
-        assert new.seam is not None, "no other segment takes the place of others"
+        assert new.seam is not None, "only a compacted segment may replace others"
         with self._writing():
             self._segments.swap(new)
             self.swaps += not settles

@@ -100,11 +100,11 @@ def cut_to_known_durable(
         path = store_path(folder, *name)
         found = file_size(files, path) if files.exists(path) else None
         if found is None or found < size:
-            where = "missing" if found is None else "ends here"
-            damage = Damaged(path, found or 0, f"{where}; {size} bytes were vouched for")
+            where = "missing" if found is None else "truncated"
+            damage = Damaged(path, found or 0, f"file is {where}: expected {size} durable bytes")
             if not fills:
                 raise damage
-            _logger.warning("a segment lacks bytes", extra={"reason": str(damage)})
+            _logger.warning("segment is incomplete: %s", str(damage), extra={"reason": str(damage)})
             filled.append(name.base_offset)
         if found != size:
             others.append((path, size))
@@ -139,10 +139,10 @@ def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: in
 def _cut_tail(store: Store, walk: Walk, error: CorruptBatch) -> None:
     good = _find_good(store, walk.position, walk.next_offset)
     if good is not None:
-        reason = f"{error.reason}; a good batch follows at byte {good}"
+        reason = f"{error.reason}; a valid batch follows at byte {good}"
         raise Damaged(store.path, walk.position, reason) from error
     facts = {"path": store.path, "position": walk.position, "cut": store.size - walk.position}
-    _logger.warning("torn tail cut", extra=facts)
+    _logger.warning("truncated the torn tail of %s", store.path, extra=facts)
     store.cut(walk.position)
 
 

@@ -79,7 +79,7 @@ class SegmentList:
         if self.active is not None and offset >= self.active.base_offset:
             return self.active
         segment = self.sealed.find(offset)
-        assert segment is not None, "segments lie one behind the other"
+        assert segment is not None, "segments are contiguous"
         return segment
 
     def append(self, batches: Sequence[Batch]) -> tuple[Segment, int]:

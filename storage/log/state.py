@@ -35,13 +35,17 @@ class LogConfig:
     def __post_init__(self) -> None:
         check_segment_bytes_max(self.segment_bytes_max)
         if self.index_interval_bytes < 1:
-            raise ValueError(f"index_interval_bytes: {self.index_interval_bytes} is below 1")
+            raise ValueError(
+                f"index_interval_bytes: expected at least 1, got {self.index_interval_bytes}"
+            )
 
 
 def check_segment_bytes_max(segment_bytes_max: int) -> None:
     """Raise ValueError for a size that the offset index's 32-bit positions cannot express."""
     if not 1 <= segment_bytes_max <= POSITION_MAX:
-        raise ValueError(f"segment_bytes_max: {segment_bytes_max} is not in 1 … {POSITION_MAX}")
+        raise ValueError(
+            f"segment_bytes_max: expected 1 to {POSITION_MAX}, got {segment_bytes_max}"
+        )
 
 
 class Compacted(NamedTuple):
@@ -108,11 +112,11 @@ class LogState:
         try:
             state = msgspec.convert(packed, _PackedState)
         except msgspec.ValidationError as error:
-            raise ValueError(f"no log state: {error}") from None
+            raise ValueError(f"invalid log state: {error}") from None
         start, end, segments = state.start, state.end, state.segments
         bases = [base for base, _ in segments]
         if start > end or any(low >= high for low, high in pairwise([*bases, end + 1])):
-            raise ValueError("no log state: segments or bounds out of order")
+            raise ValueError("invalid log state: segments or bounds out of order")
         compacted = tuple(
             Compacted(base, generation, bytes.fromhex(digest), bytes.fromhex(bridge))
             for base, generation, digest, bridge in state.compacted
@@ -121,5 +125,5 @@ class LogState:
         # The newest segment is what the next batch follows: it is never compacted.
         is_in_order = all(low < high for low, high in pairwise(others))
         if not is_in_order or not set(others) <= set(bases[:-1]):
-            raise ValueError("no log state: a compacted segment that is none")
+            raise ValueError("invalid log state: compacted segments unknown or out of order")
         return cls(start, end, segments, compacted)

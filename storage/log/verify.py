@@ -48,7 +48,7 @@ def read_verified(
             blamed = batch.base_offset
             if at.last_offset is not None and at.last_offset >= log.first_offset:
                 blamed = at.last_offset
-            reason = f"the batch at offset {batch.base_offset} continues another history"
+            reason = f"the batch at offset {batch.base_offset} does not continue the hash chain"
             raise log.distrust(blamed, reason)
         at = VerifyCursor(batch.next_offset, batch.base_offset, log.chain.behind(batch), log.swaps)
         if log.chain.is_seam(batch.next_offset):

@@ -125,7 +125,7 @@ class BatchFinder:
             # Merely short: its newest page did not reach the disk before a crash.
             self._index.replace(walk.entries)
         else:
-            reason = "missing or empty" if not found else "not what the store holds"
+            reason = "missing or empty" if not found else "does not match the segment"
             self._replace_index(walk, self._index.doubt or reason)
 
     def _guided(self, find: Callable[[], IndexEntry], step: Callable[[IndexEntry], T]) -> T:
@@ -161,12 +161,12 @@ class BatchFinder:
 
     def _correct_index(self, wrong: IndexEntry) -> None:
         try:
-            self._replace_index(self.walk_all(), "an entry leads astray")
+            self._replace_index(self.walk_all(), "an entry points to the wrong position")
         except DamagedBatch:
             # Keep the other entries: only they lead to the batches after the damage.
             self._index.replace([entry for entry in self._index.entries() if entry != wrong])
 
     def _replace_index(self, walk: Walk, reason: str) -> None:
         facts = {"path": self._index.path, "reason": reason}
-        _logger.warning("offset index rebuilt", extra=facts)
+        _logger.warning("offset index rebuilt: %s: %s", self._index.path, reason, extra=facts)
         self._index.replace(walk.entries)

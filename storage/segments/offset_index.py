@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from ..filesystem import FileSystem, read_around_bad_blocks
 
-assert sys.byteorder == "little", "the index is used in place, as this machine's integers"
+assert sys.byteorder == "little", "the index is read as native little-endian integers"
 
 _ENTRY_SIZE = 8
 _ROOM_BYTES_MIN = 4096
@@ -154,9 +154,9 @@ class OffsetIndex:
         with closing(self._files.open(self.path)) as file:
             size = file.size()
             if size % _ENTRY_SIZE:
-                return f"{size} bytes are no whole number of entries"
+                return f"size of {size} bytes is not a multiple of the entry size"
             if size // _ENTRY_SIZE > 2 * POSITION_MAX // self._interval_bytes + _ROOM_BYTES_MIN:
-                return f"{size} bytes are more than any store needs"
+                return f"size of {size} bytes exceeds the maximum for an offset index"
             found = array("Q", read_around_bad_blocks(file.read_at, 0, size))
         entries = found.tolist()
         if (doubt := doubt_about(entries)) is not None:
@@ -176,12 +176,12 @@ def doubt_about(entries: list[int]) -> str | None:
     """Return why these cannot be the entries of an index, if so."""
     count = count_entries(entries)
     if any(entries[count:]):
-        return "an entry behind the end"
+        return "unexpected entry after the end of the index"
     # No Python loop: a segment may have half a million entries, and this runs at every open.
     halves = memoryview(array("Q", entries[:count])).cast("B").cast("I").tolist()
     positions, offsets = halves[::2], halves[1::2]
     if not all(_ascends(each) for each in (offsets, positions)):
-        return "entries that do not ascend"
+        return "entries are out of order"
     return None
 
 
@@ -194,7 +194,7 @@ def read_entries(files: FileSystem, path: str) -> list[IndexEntry]:
     with closing(files.open(path)) as file:
         size = file.size()
         if size % _ENTRY_SIZE or size > _FILE_BYTES_MAX:
-            raise ValueError(f"an index is not of {size} bytes")
+            raise ValueError(f"invalid offset index size: {size} bytes")
         entries = memoryview(file.read_at(0, size)).cast("Q").tolist()
     doubt = doubt_about(entries)
     if doubt is not None:

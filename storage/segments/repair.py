@@ -36,9 +36,9 @@ class DamagedRange:
         chain, position, due_offset = self.chain, self.position, batches[0].base_offset
         for batch in batches:
             if batch.base_offset != due_offset:
-                raise BadCopy(f"base offset {batch.base_offset} where {due_offset} is due")
+                raise BadCopy(f"expected base offset {due_offset}, got {batch.base_offset}")
             if chain is not None and batch.chain != chain:
-                raise BadCopy(f"the batch at offset {due_offset} continues another history")
+                raise BadCopy(f"the batch at offset {due_offset} does not continue the hash chain")
             chain, position, due_offset = batch.digest(), position + batch.size, batch.next_offset
         is_last = due_offset == self.end_offset
         if (
@@ -46,12 +46,14 @@ class DamagedRange:
             or position > store.size
             or is_last != (position == store.size)
         ):
-            raise BadCopy(f"offset {due_offset} at byte {position}: not as long as what was here")
+            raise BadCopy(f"length mismatch: the copy ends at offset {due_offset}, byte {position}")
         if is_last and self.last_digest not in (None, chain):
-            raise BadCopy(f"the last batch of a compacted segment at offset {due_offset}")
+            raise BadCopy(f"digest mismatch in the compacted segment ending at offset {due_offset}")
         behind = _readable(store, position)
         if behind is not None and behind.base_offset == due_offset and behind.chain != chain:
-            raise BadCopy(f"the batch at offset {due_offset} does not continue them")
+            raise BadCopy(
+                f"the batch at offset {due_offset} does not continue the copy's hash chain"
+            )
 
 
 def differing(

@@ -252,7 +252,7 @@ class Segment:
             for batches in self._store.scan(position, chunk_bytes):
                 for batch in batches:
                     if batch.base_offset != due_offset:
-                        reason = f"base offset {batch.base_offset} where {due_offset} is due"
+                        reason = f"expected base offset {due_offset}, got {batch.base_offset}"
                         raise self._damaged(position, reason, due_offset)
                     due_offset = batch.next_offset
                     position += batch.size
@@ -266,7 +266,7 @@ class Segment:
                     return without_rest(found)
         except CorruptBatch as error:
             raise self._finder.damaged(error, due_offset) from error
-        raise self._damaged(position, f"ends where offset {due_offset} is due", due_offset)
+        raise self._damaged(position, f"segment ends before offset {due_offset}", due_offset)
 
     def _find_end(self, next_offset: int) -> None:
         """Walk to the end from the newest index entry, or from the beginning if that is wrong."""
@@ -283,7 +283,7 @@ class Segment:
                 return
         walk = self._finder.walk_all()
         if walk.next_offset != next_offset:
-            reason = f"ends at offset {walk.next_offset} where {next_offset} is due"
+            reason = f"expected the segment to end at offset {next_offset}, got {walk.next_offset}"
             raise self._damaged(walk.position, reason, walk.next_offset)
         self._finder.check_index(walk)
         self._end_at(walk)

@@ -100,7 +100,7 @@ class Store:
             if batches:
                 yield batches
             if len(chunk) < length:
-                raise IncompleteBatch(self.path, position + len(chunk), "the file ends")
+                raise IncompleteBatch(self.path, position + len(chunk), "unexpected end of file")
             is_at_end = position + length == self.size
             if error is not None and (is_at_end or not isinstance(error, IncompleteBatch)):
                 raise type(error)(self.path, position + end, error.reason)

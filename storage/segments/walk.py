@@ -42,7 +42,7 @@ class Walk:
 
     def _step(self, store: Store, batch: Batch) -> None:
         if batch.base_offset != self.next_offset:
-            reason = f"base offset {batch.base_offset} where {self.next_offset} is due"
+            reason = f"expected base offset {self.next_offset}, got {batch.base_offset}"
             raise CorruptBatch(store.path, self.position, reason)
         if self.position - self._noted_position >= self._interval_bytes:
             relative_offset = batch.base_offset - self._base_offset

@@ -86,10 +86,12 @@ class ColdRead:
             position = reader.position
             frame = reader.next()
             if frame is None:
-                raise Damaged(path, position, f"no sound frame where entry {expected} should be")
+                raise Damaged(path, position, f"expected entry {expected}, got an invalid frame")
             if frame.kind == FrameKind.ENTRY and frame.index == expected:
                 entry = Entry(frame.payload, frame.index, frame.term)
                 return [entry], [Location(expected, position)]
             if frame.kind != FrameKind.HARD_STATE:
-                reason = f"kind {frame.kind}, index {frame.index} instead of entry {expected}"
+                reason = (
+                    f"expected entry {expected}, got frame kind {frame.kind}, index {frame.index}"
+                )
                 raise Damaged(path, position, reason)

@@ -57,7 +57,7 @@ class Flush:
 
     def show(self, image: Image) -> None:
         """Bring the image of the files up to date."""
-        assert self._done, "end_flush comes after run has returned"
+        assert self._done, "end_flush was called before run returned"
         if self._header is not None:
             image.begin_segment(self._header.sequence, self._header_end)
         for change, end_position, locations in self._written:

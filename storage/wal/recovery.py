@@ -84,7 +84,7 @@ class Recovery:
             if torn_bytes:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
-                _logger.info("cut the end of the write-ahead log", extra=facts)
+                _logger.info("truncated the end of the write-ahead log", extra=facts)
             # No frame calls these bytes durable, and the last process may have died of their fsync.
             write_again(file, replay.known_durable, position)
             file.sync()

@@ -43,7 +43,7 @@ class WalSegment:
     def check_follows(self, image: Image) -> None:
         """Raise Damaged unless the header continues the log that earlier segments hold."""
         if image.last_index != self.header.last_index:
-            raise Damaged(self.path, 0, "the header contradicts the segment before it")
+            raise Damaged(self.path, 0, "segment header is inconsistent with the previous segment")
 
 
 def open_segment(files: FileSystem, folder: str, sequence: int) -> WalSegment:
@@ -52,7 +52,7 @@ def open_segment(files: FileSystem, folder: str, sequence: int) -> WalSegment:
     with closing(files.open(path)) as file:
         header, seed, header_end = read_header(file, path)
     if header.sequence != sequence:
-        raise Damaged(path, 0, f"this is segment {header.sequence} by its header")
+        raise Damaged(path, 0, f"expected segment {sequence} in the header, got {header.sequence}")
     return WalSegment(path, header, seed, header_end)
 
 
@@ -121,15 +121,17 @@ class Replay:
         path, position = self._segment.path, self._image.position
         if self._stray is not None:
             kind, index = self._stray.kind, self._stray.index
-            reason = f"kind {kind}, index {index} cannot follow entry {self._image.last_index}"
+            reason = (
+                f"frame kind {kind}, index {index} cannot follow entry {self._image.last_index}"
+            )
             raise Damaged(path, position, reason)
         if position == self._end:
             return 0
         if self._is_sealed:
-            reason = f"the frames end here; by the next segment's header they end at {self._end}"
+            reason = f"frames end here, but the next segment's header says byte {self._end}"
             raise Damaged(path, position, reason)
         mark = find_durable_mark(self._file, self._segment.seed, position, self._end)
         if mark is not None:
-            reason = f"a bad frame, called durable by the one at byte {mark}"
+            reason = f"invalid frame, which the frame at byte {mark} marks as durable"
             raise Damaged(path, position, reason)
         return self._end - position

@@ -157,15 +157,15 @@ def read_header(file: File, path: str) -> tuple[SegmentHeader, int, int]:
     reader = WalFrameReader(file, seed, position=0)
     frame = reader.next()
     if frame is None or frame.kind != FrameKind.SEGMENT:
-        raise Damaged(path, 0, "the segment's header is not sound")
+        raise Damaged(path, 0, "invalid segment header")
     try:
         header = msgspec.msgpack.decode(frame.payload, type=SegmentHeader)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise Damaged(path, 0, f"the segment's header is not understood: {error}") from None
+        raise Damaged(path, 0, f"cannot decode the segment header: {error}") from None
     if header.version != SEGMENT_VERSION:
-        raise Damaged(path, 0, f"segment version {header.version} is unknown")
+        raise Damaged(path, 0, f"unknown segment version {header.version}")
     if not header.is_sound():
-        raise Damaged(path, 0, "the segment's header contradicts itself")
+        raise Damaged(path, 0, "segment header is inconsistent")
     return header, seed, reader.position
 
 

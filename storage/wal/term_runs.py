@@ -19,7 +19,7 @@ class TermRuns:
             self._firsts.append(first)
             self._terms.append(term)
         if not self._firsts:
-            raise ValueError("a log has a term at its start")
+            raise ValueError("expected at least one run of terms")
 
     @property
     def last_term(self) -> int:

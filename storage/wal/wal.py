@@ -166,7 +166,7 @@ class Wal:
         Raises ValueError outside of that.
         """
         if not self._base_index <= index <= self.last_index:
-            raise ValueError(f"{index} is outside of [{self._base_index}, {self.last_index}]")
+            raise ValueError(f"index {index} is outside of [{self._base_index}, {self.last_index}]")
         return self._runs.term_at(index)
 
     def append(self, index: int, term: int, payload: bytes) -> None:
@@ -174,7 +174,7 @@ class Wal:
         if index != self.last_index + 1:
             raise ValueError(f"entry {index} does not follow entry {self.last_index}")
         if len(payload) > PAYLOAD_BYTES_MAX:
-            raise ValueError(f"{len(payload)} bytes are too many for one entry")
+            raise ValueError(f"entry of {len(payload)} bytes exceeds {PAYLOAD_BYTES_MAX} bytes")
         entry = Entry(payload, index, term)
         if term != self._appending_term:
             self._begin_entries(index, term)
@@ -207,7 +207,7 @@ class Wal:
     def set_hard_state(self, term: int, vote: str | None) -> None:
         """Set the current term and the vote cast in it; a vote is not the empty string."""
         if vote == "":
-            raise ValueError("a vote names a node")
+            raise ValueError("vote: expected a node id or None, got an empty string")
         self.term, self.vote = term, vote
         self._change(HardState(term, vote), len(encode_vote(vote)))
 
@@ -229,7 +229,7 @@ class Wal:
         This is for damaged entries that a durable checkpoint covers.
         """
         if index > self.last_index:
-            raise ValueError(f"{index} is behind the log's last entry {self.last_index}")
+            raise ValueError(f"index {index} is past the log's last entry {self.last_index}")
         if index > self._base_index:
             self._base_index = index
             self._runs.forget_before(index)
@@ -330,7 +330,7 @@ class Wal:
 
     def _check_range(self, start: int, end: int | None) -> int:
         if start <= self._base_index:
-            raise ValueError(f"entry {start} is gone, the log begins at {self.first_index}")
+            raise ValueError(f"entry {start} was removed: the log begins at {self.first_index}")
         return self.last_index + 1 if end is None else min(end, self.last_index + 1)
 
     def _is_dropped(self, sequence: int) -> bool:
@@ -345,7 +345,7 @@ class Wal:
         checkpoint that covers the entries must be durable.
         """
         if index > self.last_index + 1:
-            raise ValueError(f"{index} is behind the log's end {self.last_index + 1}")
+            raise ValueError(f"index {index} is past the log's end {self.last_index + 1}")
         image = self._image
         oldest = image.oldest
         keep = image.extents.sequence_holding(index)

@@ -116,7 +116,7 @@ def test_records_get_offsets_and_a_timestamp() -> None:
 
 def test_records_that_are_not_as_many_as_the_header_says_are_corrupt() -> None:
     batch = build_batch(BODY, count=2, base_offset=0, timestamp=0, max_timestamp=0)
-    with pytest.raises(CorruptBatch, match="1 records"):
+    with pytest.raises(CorruptBatch, match="expected 2 records, got 1"):
         batch.records()
 
 
@@ -146,7 +146,7 @@ def test_what_does_not_fit_is_refused() -> None:
 
     largest = bytes(BATCH_BYTES_MAX - BATCH_HEADER_SIZE)
     assert parse_batch(build(largest).data).size == BATCH_BYTES_MAX
-    with pytest.raises(ValueError, match="above"):
+    with pytest.raises(ValueError, match="exceeds"):
         build(largest + b"x")
     with pytest.raises(ValueError, match="one record"):
         build(count=0)

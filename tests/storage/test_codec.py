@@ -76,15 +76,15 @@ def empty_skippable_frame() -> bytes:
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
-        (lambda packed: packed[:-1], "ends early"),
-        (lambda packed: packed[:5], "ends early"),
-        (lambda packed: packed + b"\0", "follows"),
-        (lambda packed: packed + packed, "follows"),
-        (lambda packed: packed + empty_skippable_frame(), "follows"),
-        (lambda packed: empty_skippable_frame() + packed, "no frame"),
-        (lambda packed: b"", "no frame"),
-        (lambda packed: PLAIN, "no frame"),
-        (lambda packed: packed[:6] + b"\xff" * (len(packed) - 6), "zstd|lz4|early"),
+        (lambda packed: packed[:-1], "is truncated"),
+        (lambda packed: packed[:5], "is truncated"),
+        (lambda packed: packed + b"\0", "trailing bytes"),
+        (lambda packed: packed + packed, "trailing bytes"),
+        (lambda packed: packed + empty_skippable_frame(), "trailing bytes"),
+        (lambda packed: empty_skippable_frame() + packed, "not a frame"),
+        (lambda packed: b"", "not a frame"),
+        (lambda packed: PLAIN, "not a frame"),
+        (lambda packed: packed[:6] + b"\xff" * (len(packed) - 6), "zstd|lz4|truncated"),
     ],
 )
 def test_anything_but_one_whole_frame_is_corrupt(
@@ -195,7 +195,7 @@ def test_a_batch_of_any_codec_holds_the_same_records(name: str) -> None:
 def test_a_batch_whose_body_is_no_frame_is_corrupt(codec: int) -> None:
     body = encode_records([Record(b"apples")])
     batch = build_batch(body, codec=codec, count=1, base_offset=0, timestamp=0, max_timestamp=0)
-    with pytest.raises(CorruptBatch, match="no frame"):
+    with pytest.raises(CorruptBatch, match="not a frame"):
         parse_batch(batch.data).records()
 
 

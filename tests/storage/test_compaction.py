@@ -243,7 +243,7 @@ def test_the_seam_tells_another_history(tmp_path: Path) -> None:
         )
         with (
             Log.open(str(folder), CONFIG, vouched=other) as log,
-            pytest.raises(DamagedBatch, match=r"history|compaction"),
+            pytest.raises(DamagedBatch, match=r"hash chain|compaction"),
         ):
             verify_all(log)
 
@@ -388,14 +388,16 @@ def test_a_batch_whose_records_are_elsewhere_than_it_says_is_corrupt() -> None:
         timestamp=5,
         max_timestamp=5,
     )
-    with pytest.raises(CorruptBatch, match="offset 3 of 3"):
+    with pytest.raises(CorruptBatch, match="offset delta 3 after 1 in a span of 3"):
         swapped.records()
 
 
 def test_a_bitmap_is_of_ones_and_zeros_and_not_endless() -> None:
     assert unpack_bitmap(pack_bitmap(b"\0\1\1")) == b"\0\1\1"
     for wrong in (b"", b"nonsense", pack_bitmap(b"\2"), pack_bitmap(bytes(5_000_000))):
-        with pytest.raises(ValueError, match="no bitmap"):
+        with pytest.raises(
+            ValueError, match=r"invalid bitmap|bitmap (is truncated|exceeds|contains)"
+        ):
             unpack_bitmap(wrong)
 
 

@@ -90,30 +90,30 @@ class TestRefused:
 
     def test_another_node(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
-        assert 'belongs to node "a", this one is "b"' in self.refused(tmp_path, "b")
+        assert 'belongs to node "a", not to "b"' in self.refused(tmp_path, "b")
 
     def test_another_format(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         mark = NodeMark(id="a", disk_id="1", format=2)
         (tmp_path / "node").write_bytes(encode_mark(mark))
-        assert "its format is 2, this version reads 1" in self.refused(tmp_path)
+        assert "expected data format 1, got 2" in self.refused(tmp_path)
 
     def test_another_format_that_marks_its_nodes_otherwise(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").write_text("cute-logger 2\n")
         (tmp_path / "node").write_text("node a\n")
         text = self.refused(tmp_path)
-        assert 'its format is "cute-logger 2", this version reads "cute-logger 1"' in text
+        assert 'expected data format "cute-logger 1", got "cute-logger 2"' in text
 
     def test_files_of_something_else(self, tmp_path: Path) -> None:
         (tmp_path / "thesis.doc").write_text("years of work")
-        assert 'holds "thesis.doc"' in self.refused(tmp_path)
+        assert 'contains "thesis.doc"' in self.refused(tmp_path)
         assert not (tmp_path / "node").exists()
 
     def test_data_without_a_format(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").unlink()
-        assert "does not say its format" in self.refused(tmp_path)
+        assert "but no format file" in self.refused(tmp_path)
 
 
 class TestDamagedMarks:
@@ -124,7 +124,7 @@ class TestDamagedMarks:
         if node is not None:
             (tmp_path / "node").write_text(node, errors="surrogateescape")
         for _ in range(2):
-            with pytest.raises(Damaged, match="does not say whose data this is"):
+            with pytest.raises(Damaged, match="cannot read the node's identity"):
                 DataFolder.open(str(tmp_path), "a")
 
     @pytest.mark.parametrize("text", ["cute-logg%r 1\n", "cute-lodger 1\n", "", "cute-logger \n"])
@@ -132,7 +132,7 @@ class TestDamagedMarks:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "node").write_text("?")
         (tmp_path / "format").write_text(text)
-        with pytest.raises(Damaged, match="does not say the format"):
+        with pytest.raises(Damaged, match="invalid format file"):
             DataFolder.open(str(tmp_path), "a")
         set_aside(str(tmp_path), "a")
         DataFolder.open(str(tmp_path), "a").close()

@@ -123,7 +123,7 @@ def test_keys_and_headers_are_texts() -> None:
     "on", ["", "keys", "key:", "header", "header:", "value", "value:a", "value:/~2", "value:/~"]
 )
 def test_other_sources_are_refused(on: str) -> None:
-    with pytest.raises(ValueError, match=r"wanted|pointer"):
+    with pytest.raises(ValueError, match=r"expected|pointer"):
         source_of(on)
 
 

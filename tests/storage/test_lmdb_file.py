@@ -25,4 +25,5 @@ def test_a_file_with_large_pages_is_whole_or_torn(
     path.write_bytes(meta_page(1) + meta_page(2) + bytes(PAGE_BYTES))
     assert lmdb_file.why_torn(str(path)) is None
     path.write_bytes(meta_page(1) + meta_page(2))
-    assert lmdb_file.why_torn(str(path)) == f"it has {2 * PAGE_BYTES} of {3 * PAGE_BYTES} bytes"
+    reason = f"file is truncated: {2 * PAGE_BYTES} of {3 * PAGE_BYTES} bytes"
+    assert lmdb_file.why_torn(str(path)) == reason

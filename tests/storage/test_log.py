@@ -128,7 +128,7 @@ def test_a_batch_for_another_offset_is_refused_and_nothing_written(
 ) -> None:
     with Log.open(str(tmp_path)) as log:
         log.append([batch(0)])
-        with pytest.raises(ValueError, match="3 is due"):
+        with pytest.raises(ValueError, match="expected base offset 3,"):
             log.append([batch(1), batch(2), batch(offset)])
         assert log.log_end_offset == 1
         log.append([batch(1)])
@@ -542,7 +542,7 @@ def test_a_missing_sealed_segment_is_damage_when_it_is_read(tmp_path: Path) -> N
     (tmp_path / stores(tmp_path)[1]).unlink()
     with Log.open(str(tmp_path), SMALL) as log:
         assert log.read(10, ALL) == batches(10, 12)
-        with pytest.raises(Damaged, match="ends where offset 5 is due"):
+        with pytest.raises(Damaged, match="segment ends before offset 5"):
             log.read(6, ALL)
 
 

@@ -92,7 +92,7 @@ def test_a_torn_tail_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture)
     os.truncate(store(tmp_path, 0), 3 * SIZE - 1)
     Log.open(str(tmp_path), SMALL).close()
     [record] = caplog.records
-    assert record.message == "torn tail cut"
+    assert record.message == f"truncated the torn tail of {store(tmp_path, 0)}"
     assert (record.__dict__["position"], record.__dict__["cut"]) == (2 * SIZE, SIZE - 1)
 
 
@@ -127,7 +127,7 @@ def test_a_hole_in_front_of_a_good_batch_is_damage(tmp_path: Path, hole: int) ->
     written(tmp_path, 4)
     data = store(tmp_path, 0).read_bytes()
     store(tmp_path, 0).write_bytes(data[:SIZE] + bytes(hole) + data[SIZE + hole :])
-    with pytest.raises(Damaged, match="good batch follows"):
+    with pytest.raises(Damaged, match="valid batch follows"):
         Log.open(str(tmp_path), SMALL)
 
 
@@ -145,7 +145,7 @@ def test_a_good_batch_in_the_wrong_place_is_damage(tmp_path: Path) -> None:
     written(tmp_path, 2)
     with store(tmp_path, 0).open("ab") as file:
         file.write(batch(3).data)
-    with pytest.raises(Damaged, match="base offset 3 where 2 is due"):
+    with pytest.raises(Damaged, match="expected base offset 2, got 3"):
         Log.open(str(tmp_path), SMALL)
 
 
@@ -193,7 +193,7 @@ def test_an_index_left_without_its_store_is_removed(tmp_path: Path) -> None:
 def test_an_empty_segment_where_none_can_begin_is_damage(tmp_path: Path) -> None:
     written(tmp_path, 5)
     store(tmp_path, 6).touch()
-    with pytest.raises(Damaged, match="6 is due"):
+    with pytest.raises(Damaged, match="to end at offset 6,"):
         Log.open(str(tmp_path), SMALL)
 
 

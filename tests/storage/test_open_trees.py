@@ -82,6 +82,6 @@ def test_suspended_tree_whose_file_has_changed_is_not_trusted(
         shutil.rmtree(tmp_path / "0")
     else:
         os.truncate(tmp_path / "0" / "data.mdb", 0)
-    with pytest.raises(BadIndex, match="could not be opened again"):
+    with pytest.raises(BadIndex, match="cannot reopen"):
         add(trees[0])
     assert not trees[0].is_open

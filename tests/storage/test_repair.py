@@ -193,37 +193,37 @@ class TestBadCopies:
     def test_rotten_itself(self, copies: Copies) -> None:
         data = bytearray(data_from(self.offset, 2))
         data[30] ^= 1
-        self.refused(copies, bytes(data), "no batch of offset")
+        self.refused(copies, bytes(data), "not begin with a batch at offset")
 
     def test_empty(self, copies: Copies) -> None:
-        self.refused(copies, b"", "no batch of offset")
+        self.refused(copies, b"", "not begin with a batch at offset")
 
     def test_half_a_batch(self, copies: Copies) -> None:
-        self.refused(copies, data_from(self.offset, 1)[:-1], "no batch of offset")
+        self.refused(copies, data_from(self.offset, 1)[:-1], "not begin with a batch at offset")
 
     def test_of_another_offset(self, copies: Copies) -> None:
-        self.refused(copies, data_from(self.offset + 1, 2), "no batch of offset")
+        self.refused(copies, data_from(self.offset + 1, 2), "not begin with a batch at offset")
 
     def test_with_a_gap(self, copies: Copies) -> None:
         data = data_from(self.offset, 1) + bytes(BATCHES[72].data)
-        self.refused(copies, data, "is due")
+        self.refused(copies, data, "expected base offset")
 
     def test_of_another_history(self, copies: Copies) -> None:
-        self.refused(copies, rebuilt(BATCHES[70], chain=b"x" * 16), "another history")
+        self.refused(copies, rebuilt(BATCHES[70], chain=b"x" * 16), "continue the hash chain")
 
     def test_that_what_follows_does_not_continue(self, copies: Copies) -> None:
         other = rebuilt(BATCHES[70], body=bytes(len(BATCHES[70].body)))
-        self.refused(copies, other, "does not continue")
+        self.refused(copies, other, "does not continue the copy's")
 
     def test_of_another_length(self, copies: Copies) -> None:
         long = rebuilt(BATCHES[70], body=bytes(20_000))
-        self.refused(copies, long, "not as long")
+        self.refused(copies, long, "length mismatch")
 
     def test_that_ends_in_the_middle(self, copies: Copies) -> None:
         base = next(base for base, _ in copies.state.segments if base > self.offset)
         last = next(each for each in BATCHES if each.next_offset == base)
         short = rebuilt(BATCHES[70], count=last.next_offset - self.offset)
-        self.refused(copies, short, "not as long")
+        self.refused(copies, short, "length mismatch")
 
     def test_where_no_batch_begins(self, copies: Copies) -> None:
         several = next(each for each in BATCHES if each.span > 1)

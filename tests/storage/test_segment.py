@@ -220,7 +220,8 @@ def test_a_missing_index_is_built_as_it_was_and_logged_once(
     assert_reads_all(segment, batches)
     segment.close()
     assert index_of(folder).read_bytes() == before
-    assert [record.message for record in caplog.records] == ["offset index rebuilt"]
+    logged = f"offset index rebuilt: {index_of(folder)}: missing or empty"
+    assert [record.message for record in caplog.records] == [logged]
     opened(folder, batches).close()
     assert len(caplog.records) == 1
 
@@ -249,7 +250,7 @@ def test_a_store_that_is_rotten_anywhere_is_damaged_there_and_good_elsewhere(
 def test_a_segment_that_ends_elsewhere_is_damaged(
     folder: Path, batches: list[Batch], change: int
 ) -> None:
-    with pytest.raises(Damaged, match="is due"):
+    with pytest.raises(Damaged, match="expected the segment to end at"):
         Segment.open(
             OS_FILES,
             str(folder),
@@ -263,7 +264,7 @@ def test_a_segment_with_other_batches_than_its_name_says_is_damaged(
     folder: Path, batches: list[Batch]
 ) -> None:
     store_of(folder).rename(folder / "00000000000000001001.log")
-    with pytest.raises(Damaged, match="is due"):
+    with pytest.raises(Damaged, match="expected base offset"):
         Segment.open(
             OS_FILES,
             str(folder),

@@ -62,7 +62,7 @@ class TestAppend:
             wal.append(index, 1, b"")
 
     def test_an_entry_that_recovery_would_not_believe_is_refused(self, wal: Wal) -> None:
-        with pytest.raises(ValueError, match="too many"):
+        with pytest.raises(ValueError, match="exceeds"):
             wal.append(1, 1, bytes(PAYLOAD_BYTES_MAX + 1))
         assert (wal.last_index, wal.lsn) == (0, 0)
 
@@ -448,7 +448,7 @@ class TestDrop:
 
     def test_behind_the_log_is_refused(self, wal: Wal) -> None:
         append(wal, 3)
-        with pytest.raises(ValueError, match="behind the log's end"):
+        with pytest.raises(ValueError, match="past the log's end"):
             wal.drop_before(5)
 
 

@@ -265,7 +265,7 @@ class TestHeaderThatMakesNoSense:
     def test_with_a_vote_that_is_no_text_is_damage(self, tmp_path: Path) -> None:
         header = msgspec.structs.replace(first_header(0, 0), vote="?")
         payload = msgspec.msgpack.encode(header).replace(b"?", b"\xff")
-        assert "not understood" in self.opened(tmp_path / "wal", payload).reason
+        assert "cannot decode" in self.opened(tmp_path / "wal", payload).reason
 
 
 class TestSealedSegments:
@@ -312,7 +312,7 @@ class TestSealedSegments:
         folder = tmp_path / "wal"
         self.make(folder)
         segment(folder, 4).write_bytes(segment(folder, 3).read_bytes())
-        assert "segment 3" in self.damage(folder, 5).reason
+        assert "in the header, got 3" in self.damage(folder, 5).reason
 
     def test_what_a_checkpoint_covers_is_not_read_at_start(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"

@@ -84,14 +84,14 @@ class Coordinator:
         if name in self.groups():
             await self.save(self._groups[name])
         if self.has_members(name):
-            raise Refusal(NON_EMPTY_GROUP, f"{name} has members")
+            raise Refusal(NON_EMPTY_GROUP, f"group {name} has members")
         return self._drop(name)
 
     def _drop(self, name: str) -> bool:
         group = self._groups.pop(name, None)
         self._unsaved.discard(name)
         if group is not None:
-            group.end(Refusal(NOT_COORDINATOR, "another node leads"))
+            group.end(Refusal(NOT_COORDINATOR, "this node is not the leader"))
         return group is not None
 
     def _make_room(self) -> None:
@@ -99,7 +99,7 @@ class Coordinator:
             if group.state == EMPTY and (group.draft.is_saved or not self.is_replicated):
                 self._drop(group.name)
         if len(self._groups) >= GROUPS_MAX:
-            raise Refusal(GROUP_FULL, "there are too many groups with members")
+            raise Refusal(GROUP_FULL, f"too many groups with members: the limit is {GROUPS_MAX}")
 
     # ---- commits
 
@@ -120,7 +120,7 @@ class Coordinator:
             # partitions waits for it.
             must_wait = group.state == SYNCING and not (is_transactional and is_replicated)
             if must_wait or (is_replicated and member.id not in group.draft.rows):
-                raise Refusal(REBALANCE_IN_PROGRESS, "join again")
+                raise Refusal(REBALANCE_IN_PROGRESS, "the group is rebalancing: rejoin")
             # A generation that never got its assignment is not in the log.
             claimed = Committer(member.id, claimed.instance, group.draft.generation)
         await self.save(group)
@@ -135,7 +135,7 @@ class Coordinator:
 
     async def _write(self, group: Group, roster: Roster, before: Roster | None) -> None:
         if self.groups().get(group.name) is not group:
-            raise Refusal(NOT_COORDINATOR, "another node has led since")
+            raise Refusal(NOT_COORDINATOR, "the leader has changed")
         rosters = self._context.live_replica().rosters
         await rosters.put(group.name, roster, after=before, timeout_s=_SAVE_S)
 
@@ -165,7 +165,7 @@ class Coordinator:
             for name, roster in replica.rosters.all().items() if term is not None else ():
                 self._add(name, roster)
         if term is None:
-            raise Refusal(NOT_COORDINATOR, "another node leads")
+            raise Refusal(NOT_COORDINATOR, "this node is not the leader")
 
     def _forget(self) -> None:
         for name in list(self._groups):

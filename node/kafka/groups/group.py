@@ -82,7 +82,7 @@ class Group:
     def subscribed_topics(self) -> set[str] | None:
         """Return the members' topics; None if they may be any. Raises Refusal for non-consumers."""
         if self.members and self.protocol_type != CONSUMER:
-            raise Refusal(NON_EMPTY_GROUP, f"{self.name} has members")
+            raise Refusal(NON_EMPTY_GROUP, f"group {self.name} has members")
         found = set[str]()
         for member in self.members.values():
             topics = topics_of(member.row, self.protocol)
@@ -162,10 +162,10 @@ class Group:
         """Return a member. Raises Refusal if it is unknown, or fenced by a newer instance."""
         static = self._static(instance)
         if static is not None and member_id not in ("", static.id):
-            raise Refusal(FENCED_INSTANCE_ID, f"{instance} has joined again since")
+            raise Refusal(FENCED_INSTANCE_ID, f"a newer member has joined as instance {instance}")
         known = static or self.members.get(member_id)
         if known is None:
-            raise Refusal(UNKNOWN_MEMBER_ID, "join again")
+            raise Refusal(UNKNOWN_MEMBER_ID, "unknown member id: rejoin the group")
         return known
 
     @property
@@ -183,7 +183,9 @@ class Group:
         member = self.member(member_id, instance)
         member.is_unheard = False
         if generation != self.generation:
-            raise Refusal(ILLEGAL_GENERATION, f"the group's generation is {self.generation}")
+            raise Refusal(
+                ILLEGAL_GENERATION, f"expected generation {self.generation}, got {generation}"
+            )
         self.heard(member)
         return member
 
@@ -215,7 +217,7 @@ class Group:
 
     def _replace(self, known: Member, member: Member, *, goes_on: bool) -> None:
         is_other = known.id != member.id
-        known.tell(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "joined again"))
+        known.tell(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "rejoined"))
         member.row = replace(member.row, assignment=known.row.assignment)
         known.row = replace(known.row, assignment=b"")  # its room goes with it
         self._release(known)
@@ -250,7 +252,7 @@ class Group:
         """Begin a rebalance: all members have to join again."""
         if self.state == JOINING:
             return
-        self._tell_waiting(Refusal(REBALANCE_IN_PROGRESS, "join again"))
+        self._tell_waiting(Refusal(REBALANCE_IN_PROGRESS, "the group is rebalancing: rejoin"))
         self._is_in_initial_delay = self.state == EMPTY
         self.state = JOINING
         self._end_after(
@@ -317,11 +319,11 @@ class Group:
         Raises Refusal, Problem `throttled`.
         """
         if self.state == JOINING:
-            raise Refusal(REBALANCE_IN_PROGRESS, "join again")
+            raise Refusal(REBALANCE_IN_PROGRESS, "the group is rebalancing: rejoin")
         has_assigned = self.state == SYNCING and member.id == self.leader
         if has_assigned:
             self._room.take(sum(len(assignments.get(each, b"")) for each in self.members))
-        member.tell(Refusal(REBALANCE_IN_PROGRESS, "asked again"))
+        member.tell(Refusal(REBALANCE_IN_PROGRESS, "superseded by a newer SyncGroup request"))
         answer = member.answer = asyncio.get_running_loop().create_future()
         if has_assigned:
             self.state = STABLE
@@ -374,7 +376,7 @@ class Group:
     def _release(self, member: Member) -> None:
         if member.silence is not None:
             member.silence.cancel()
-        member.tell(Refusal(UNKNOWN_MEMBER_ID, "it has left"))
+        member.tell(Refusal(UNKNOWN_MEMBER_ID, "the member has left the group"))
         self._room.give_back(member.row.size)
         del self.members[member.id]
 

@@ -118,7 +118,7 @@ class _Reading:
         is_astray = last >= 0 and epochs.is_foreign(last, offset, term, found.log_start_offset)
         if is_astray or epochs.is_former(partition["leader_epoch"]):
             # The client then learns the current epoch, and checks its position.
-            raise Refusal(FENCED_LEADER_EPOCH, f"{stream} was made anew, or restored")
+            raise Refusal(FENCED_LEADER_EPOCH, f"{stream} was recreated or restored")
         room = min(BYTES_MAX, self._call.fields["bytes_max"]) - self._call.held_bytes
         bytes_max = max(min(room, partition["bytes_max"]), 0)
         if self._call.held_bytes and (room <= 0 or self._scanned_bytes >= _SCANNED_BYTES_MAX):

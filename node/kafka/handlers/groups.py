@@ -28,7 +28,7 @@ async def find_coordinator(call: Call) -> Values:
         found = [node._asdict() for node in cluster.nodes if node.id == cluster.leader]
     answer = found[0] if found else {"id": -1, "host": "", "port": -1}
     if not found:
-        answer |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "nobody leads at the moment"}
+        answer |= {"error": COORDINATOR_NOT_AVAILABLE, "message": "no leader is available"}
     if call.version < _SEVERAL_SINCE:
         return answer
     return {"coordinators": [answer | {"name": name} for name in call.fields["names"]]}

@@ -61,7 +61,7 @@ async def join_group(call: Call) -> Values:
     fields, group = call.fields, _group_of(call)
     session_s, rebalance_ms = fields["session_ms"] / 1000, fields["rebalance_ms"]
     if not SESSION_S_MIN <= session_s <= _S_MAX:
-        detail = f"a session of {session_s} s; wanted {SESSION_S_MIN} to {_S_MAX}"
+        detail = f"expected a session timeout of {SESSION_S_MIN} to {_S_MAX} s, got {session_s} s"
         raise Refusal(INVALID_SESSION_TIMEOUT, detail)
     row = MemberRow(
         fields["member"],
@@ -86,7 +86,7 @@ def _member_of(call: Call, group: Group) -> Member:
     """Return the member that sent the request. Raises Refusal."""
     fields = call.fields
     if group.generation == 0 < fields["generation"] and not call.broker.coordinator.is_replicated:
-        raise Refusal(REBALANCE_IN_PROGRESS, "another node led: join again")
+        raise Refusal(REBALANCE_IN_PROGRESS, "the leader has changed: rejoin the group")
     return group.current_member(fields["member"], fields["instance"], fields["generation"])
 
 
@@ -112,7 +112,7 @@ async def heartbeat(call: Call) -> Values:
 async def consumer_group_heartbeat(call: Call) -> Values:
     """Refuse the protocol of KIP-848, with the error of a Kafka broker that has it switched off."""
     detail = "group.protocol=consumer is not supported: set group.protocol=classic"
-    call.broker.tell_once(f"a Kafka client wants what there is not: {detail}")
+    call.broker.tell_once(f"unsupported Kafka request: {detail}")
     return {"error": UNSUPPORTED_VERSION, "message": detail}
 
 

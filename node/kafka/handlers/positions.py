@@ -79,7 +79,9 @@ def commit_of(group: str, stream: str, partition: Values) -> OffsetCommit:
     """
     epoch, metadata = partition["leader_epoch"], partition["metadata"] or ""
     if len(metadata) > _METADATA_CHARS_MAX:
-        raise Refusal(OFFSET_METADATA_TOO_LARGE, f"at most {_METADATA_CHARS_MAX} are kept")
+        raise Refusal(
+            OFFSET_METADATA_TOO_LARGE, f"offset metadata exceeds {_METADATA_CHARS_MAX} characters"
+        )
     return OffsetCommit(
         group,
         stream,

@@ -70,12 +70,14 @@ async def _append(
 ) -> None:
     """Queue a batch, or keep it for its transaction."""
     if call.fields["acks"] not in ACKS:
-        raise Refusal(INVALID_REQUIRED_ACKS, f"acks {call.fields['acks']}; wanted -1, 0 or 1")
+        raise Refusal(INVALID_REQUIRED_ACKS, f"expected acks -1, 0 or 1, got {call.fields['acks']}")
     stream = call.broker.topics.stream_of(topic, partition["index"])
     call.check("write", stream=stream)
     before = _enter(call, stream, partition["records"], answer)
     if partition.get("size", 0) > len(partition["records"]):  # the rest was not even kept
-        raise Refusal(MESSAGE_TOO_LARGE, f"a batch of {partition['size']} bytes")
+        raise Refusal(
+            MESSAGE_TOO_LARGE, f"batch of {partition['size']} bytes exceeds the size limit"
+        )
     replica, batch = call.broker.context.live_replica(), parse_kafka_batch(partition["records"])
     append = await _checked(call, stream, batch)
     answer["log_start_offset"] = replica.reads.find(stream).log_start_offset
@@ -95,7 +97,9 @@ async def _append(
         return
     name = call.fields["transactional_id"]
     if name is None or not call.caller.may("write", group=name):
-        raise Refusal(TRANSACTIONAL_ID_AUTHORIZATION_FAILED, f"no right to the transaction {name}")
+        raise Refusal(
+            TRANSACTIONAL_ID_AUTHORIZATION_FAILED, f"not authorized to use transactional id {name}"
+        )
     replica.producers.check_name(batch.producer_id, name)
     replica.writes.check_append(append)
 

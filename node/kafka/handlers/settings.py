@@ -93,7 +93,7 @@ def _parsed(
             continue  # as if it were not given
         if name in fixed:
             if value != fixed[name] and not (name == "min.insync.replicas" and value == "1"):
-                raise Refusal(INVALID_CONFIG, f"{name} is always {fixed[name]} here")
+                raise Refusal(INVALID_CONFIG, f"{name} is fixed at {fixed[name]}, got {value}")
         elif (name, value) == (_COMPRESSION, _AS_SENT):
             own[name] = "none"
         elif name == POLICY:
@@ -135,7 +135,7 @@ def _told_fixed(settings: Mapping[str, str]) -> list[Values]:
             "is_fixed": True,
             "source": _DEFAULT,
             "type": _TYPES[str],
-            "help": "how it is here; clients cannot change it",
+            "help": "fixed value; clients cannot change it",
         }
         for name, value in settings.items()
     ]
@@ -178,7 +178,7 @@ def _settings_of(call: Call, resource: Values) -> list[Values]:
 
 def _topic_of(resource: Values) -> str:
     if resource["type"] != TOPIC:
-        raise Refusal(INVALID_REQUEST, "only topics have settings that can change")
+        raise Refusal(INVALID_REQUEST, "unsupported resource type: expected a topic")
     return str(resource["name"])
 
 
@@ -209,7 +209,7 @@ async def incremental_alter_configs(call: Call) -> Values:
                 left = [each for each in now if each not in named]
                 changes[name] = ",".join(left + named if operation == APPEND else left)
             else:
-                raise Refusal(INVALID_CONFIG, f"{name}: it is no list; set it or delete it")
+                raise Refusal(INVALID_CONFIG, f"{name} is not a list: use SET or DELETE")
         return _parsed(parse_stream_config, changes, voters)
 
     return await _alter(call, changes_of)

@@ -84,7 +84,7 @@ async def handle(call: Call, message: Message) -> Outcome:
     """Return the answer to a request. Raises Problem or ReplicationError if there is none."""
     await reset_if_fenced(call)
     if call.caller is STRANGER and message.name not in _FOR_STRANGERS:
-        raise Problem("unauthenticated", "a token is wanted: SASL PLAIN, with it as password")
+        raise Problem("unauthenticated", "token required: send it as the SASL PLAIN password")
     if message.name in _ON_LEADER and not call.broker.is_leading:
         answer = await ask_leader(call, message)
         if answer is not None:

@@ -29,7 +29,7 @@ async def create_topics(call: Call) -> Values:
 
     async def create(call: Call, topic: Values) -> Values:
         if counts[topic["name"]] > 1:
-            raise Refusal(INVALID_REQUEST, f"it is there {counts[topic['name']]} times")
+            raise Refusal(INVALID_REQUEST, f"duplicate topic: listed {counts[topic['name']]} times")
         return await _create(call, topic)
 
     return {"topics": await _each(call, each_once(topics, "name"), create)}
@@ -65,7 +65,7 @@ async def _create(call: Call, topic: Values) -> Values:
     """Create a topic. Replica assignments are only counted: every node has every partition."""
     topics, name = call.broker.topics, topic["name"]
     if not topics.is_name(name):
-        raise Refusal(INVALID_TOPIC, "wanted 1 to 249 of A-Z, a-z, 0-9, '.', '_' and '-'")
+        raise Refusal(INVALID_TOPIC, "topic name must be 1 to 249 characters of [A-Za-z0-9._-]")
     call.check("write", stream=name)
     voters, replicas = len(call.broker.cluster.voters), topic["replica_count"]
     given = {setting["name"]: setting["value"] for setting in topic["settings"]}
@@ -77,9 +77,12 @@ async def _create(call: Call, topic: Values) -> Values:
         count = len(topic["assignments"]) or call.broker.partition_count
     check_count(count)
     if replicas != -1 and not 1 <= replicas <= voters:
-        raise Refusal(INVALID_REPLICATION_FACTOR, f"{replicas} replicas; there are {voters} nodes")
+        raise Refusal(
+            INVALID_REPLICATION_FACTOR,
+            f"expected a replication factor of 1 to {voters} (the voters), got {replicas}",
+        )
     if topics.count(name):
-        raise Refusal(TOPIC_EXISTS, f"there is a topic {name}")
+        raise Refusal(TOPIC_EXISTS, f"topic {name} already exists")
     topic_id = NO_ID
     if not call.fields["only_check"]:
         await topics.create(name, count, config, call.timeout_s)
@@ -94,7 +97,7 @@ async def _create(call: Call, topic: Values) -> Values:
 
 def check_count(count: int) -> None:
     if not 1 <= count <= PARTITIONS_MAX:
-        raise Refusal(INVALID_PARTITIONS, f"{count} partitions; wanted 1 to {PARTITIONS_MAX}")
+        raise Refusal(INVALID_PARTITIONS, f"expected 1 to {PARTITIONS_MAX} partitions, got {count}")
 
 
 async def _delete(call: Call, topic: Values) -> Values:
@@ -111,7 +114,10 @@ async def _widen(call: Call, topic: Values) -> Values:
     if not there:
         raise unknown_stream(name)
     if count <= there:
-        raise Refusal(INVALID_PARTITIONS, f"{name} has {there} partitions; it cannot have fewer")
+        raise Refusal(
+            INVALID_PARTITIONS,
+            f"{name} has {there} partitions: expected a higher count, got {count}",
+        )
     if not call.fields["only_check"]:
         await topics.widen(name, count, call.timeout_s)
     return {}

@@ -67,7 +67,9 @@ async def init_producer_id(call: Call) -> Values:
     try:
         call.caller.check("write", group=name)
         if name is not None and not 0 < len(name) <= PRODUCER_CHARS_MAX:
-            raise Refusal(INVALID_REQUEST, f"wanted 1 to {PRODUCER_CHARS_MAX} characters")
+            raise Refusal(
+                INVALID_REQUEST, f"transactional id must be 1 to {PRODUCER_CHARS_MAX} characters"
+            )
         producers = broker.context.live_replica().producers
         timeout_ms = 0 if name is None else fields["transaction_ms"]
         holder = await producers.register(
@@ -192,7 +194,10 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
                 part = call.fields["group"], partition_name(topic["name"], told["index"])
                 by_error[_ABORTABLE.get(number, number)].append((part, told))
     for number, found in by_error.items():
-        parts, refusal = [part for part, _ in found], Refusal(number, "an offset was refused")
+        parts, refusal = (
+            [part for part, _ in found],
+            Refusal(number, "an offset commit was refused"),
+        )
         try:
             call.broker.late_requests.check(holder, Channel.OFFSETS, call.origin)
             transactions = call.broker.transactions_of(holder)

@@ -48,7 +48,9 @@ def parse_request(data: bytes) -> Request:
     head = _parse_head(reader)
     message = head.message
     if message.key != PRODUCE and len(data) > OTHERS_BYTES_MAX:
-        raise MalformedRequest(f"{message.name} of {len(data)} bytes; wanted {OTHERS_BYTES_MAX}")
+        raise MalformedRequest(
+            f"{message.name} request of {len(data)} bytes exceeds the limit of {OTHERS_BYTES_MAX}"
+        )
     if not message.oldest <= head.version <= message.newest:
         return head._replace(version=0)
     head.fields.update(message.request.read(reader))
@@ -59,7 +61,7 @@ def parse_produce_head(reader: Reader) -> Request:
     """Parse a Produce up to its topics. Raises MalformedRequest, also for any other request."""
     head = _parse_head(reader)
     if head.message.key != PRODUCE:
-        raise MalformedRequest(f"{head.message.name} of a size that only a Produce may have")
+        raise MalformedRequest(f"{head.message.name} request exceeds the size limit")
     for name, kind, since, _, default in head.message.request.fields[:-1]:
         head.fields[name] = kind.read(reader) if since <= head.version else default
     return head
@@ -72,12 +74,12 @@ def _parse_head(reader: Reader) -> Request:
     client = name.decode(errors="replace")[:_CLIENT_CHARS_MAX]
     message = MESSAGES.get(key)
     if message is None:
-        raise UnsupportedRequest(f"request {key} in version {version}")
+        raise UnsupportedRequest(f"API key {key}, version {version}")
     if message.oldest <= version <= message.newest:
         reader.speak(version, message.flexible)
         reader.pass_tags()
     elif key != API_VERSIONS:
-        raise UnsupportedRequest(f"{message.name} in version {version}")
+        raise UnsupportedRequest(f"{message.name} version {version}")
     return Request(message, version, correlation, client, {})
 
 

@@ -133,7 +133,7 @@ def refusal_of(error: Exception, forbidden: int = TOPIC_AUTHORIZATION_FAILED) ->
         return Refusal(_STALE[error.facts["reason"]], error.detail)
     if not isinstance(error, Problem | ReplicationError):
         logger.error("request failed", exc_info=error)
-        return Refusal(UNKNOWN_SERVER_ERROR, "this node failed while it handled the request")
+        return Refusal(UNKNOWN_SERVER_ERROR, "internal error while handling the request")
     problem = problem_of(error, writes=True)
     number = forbidden if problem.code == "forbidden" else _NUMBERS.get(problem.code)
     return Refusal(UNKNOWN_SERVER_ERROR if number is None else number, problem.detail)

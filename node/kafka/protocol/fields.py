@@ -53,7 +53,7 @@ class Reader:
         try:
             value: int = form.unpack_from(self._data, self.at)[0]
         except struct.error:
-            raise MalformedRequest(f"it ends at byte {len(self._data)}") from None
+            raise MalformedRequest(f"request is truncated at byte {len(self._data)}") from None
         self.at += form.size
         return value
 
@@ -61,13 +61,13 @@ class Reader:
         value = 0
         for place in range(_VARINT_BYTES_MAX):
             if self.at >= len(self._data):
-                raise MalformedRequest(f"it ends at byte {len(self._data)}")
+                raise MalformedRequest(f"request is truncated at byte {len(self._data)}")
             byte = self._data[self.at]
             self.at += 1
             value |= (byte & 0x7F) << (7 * place)
             if byte < 0x80:
                 return value
-        raise MalformedRequest(f"a varint of more than {_VARINT_BYTES_MAX} bytes")
+        raise MalformedRequest(f"varint exceeds {_VARINT_BYTES_MAX} bytes")
 
     def length(self, form: struct.Struct) -> int:
         """Return the length of a text, of bytes or of an array; negative: it is null."""
@@ -76,7 +76,9 @@ class Reader:
     def take(self, size: int) -> memoryview:
         start, self.at = self.at, self.at + size
         if self.at > len(self._data):
-            raise MalformedRequest(f"{size} bytes at byte {start} of {len(self._data)}")
+            raise MalformedRequest(
+                f"{size}-byte field at byte {start} exceeds the request size {len(self._data)}"
+            )
         return memoryview(self._data)[start : self.at]
 
     def members(self) -> int:
@@ -86,7 +88,9 @@ class Reader:
     def _counted(self, count: int) -> int:
         self._members_left -= max(count, 0)
         if count > len(self._data) - self.at or self._members_left < 0:
-            raise MalformedRequest(f"an array of {count} at byte {self.at} of {len(self._data)}")
+            raise MalformedRequest(
+                f"invalid array length {count} at byte {self.at} of {len(self._data)}"
+            )
         return count
 
     def pass_tags(self) -> None:
@@ -158,12 +162,12 @@ class _Text:
         size = reader.length(_SHORT)
         if size < 0:
             if not self._may_be_null:
-                raise MalformedRequest(f"no text at byte {reader.at}")
+                raise MalformedRequest(f"expected a string at byte {reader.at}, got null")
             return None
         try:
             return str(reader.take(size), "utf-8")
         except UnicodeDecodeError:
-            raise MalformedRequest(f"no UTF-8 before byte {reader.at}") from None
+            raise MalformedRequest(f"invalid UTF-8 before byte {reader.at}") from None
 
     def write(self, writer: Writer, value: str | None) -> None:
         if value is None:
@@ -225,7 +229,7 @@ class Array:
         count = reader.members()
         if count < 0:
             if not self._may_be_null:
-                raise MalformedRequest(f"no array at byte {reader.at}")
+                raise MalformedRequest(f"expected an array at byte {reader.at}, got null")
             return None
         return [self.member.read(reader) for _ in range(count)]
 

@@ -73,11 +73,11 @@ def test_what_is_no_data_folder_is_refused_and_left_alone(
 ) -> None:
     (tmp_path / "empty").mkdir()
     assert cute("verify", str(tmp_path / "empty")) == 1
-    assert "this is no data folder" in capsys.readouterr().err
+    assert "not a data folder" in capsys.readouterr().err
     assert list((tmp_path / "empty").iterdir()) == []
     copied("v1-clean", tmp_path)
     assert cute("dump", str(tmp_path)) == 1
-    assert "but holds some: v1-clean" in capsys.readouterr().err
+    assert "but these subfolders are: v1-clean" in capsys.readouterr().err
     assert cute("verify", str(tmp_path / "nowhere")) == 2
 
 

@@ -107,5 +107,5 @@ def test_what_is_no_data_folder_is_refused_and_left_alone(
     words = ("--id", "n1", "--cluster", CLUSTER, "--confirm", "c")
     assert cute("inspect", str(tmp_path)) == 1
     assert cute("force", str(tmp_path), *words) == 1
-    assert "this is no data folder" in capsys.readouterr().err
+    assert "not a data folder" in capsys.readouterr().err
     assert not list(tmp_path.iterdir())

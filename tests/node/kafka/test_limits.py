@@ -189,5 +189,5 @@ def test_tagged_fields_are_counted() -> None:
 
 def test_only_records_make_a_request_large() -> None:
     sent = bytes_of(BY_NAME["ListGroups"], 4, "x" * 30_000, {"states": ["x" * OTHERS_BYTES_MAX]})
-    with pytest.raises(MalformedRequest, match="ListGroups of"):
+    with pytest.raises(MalformedRequest, match="ListGroups request of"):
         parse_request(b"".join(sent)[4:])

@@ -59,10 +59,10 @@ def test_each_batch_is_found_however_it_arrives(version: int, step: int) -> None
 @pytest.mark.parametrize(
     ("sent", "reason"),
     [
-        (lambda: produce([topic("a", b"x" * 100)])[:-50], "a batch of 100 bytes in the last"),
-        (lambda: produce([topic("a", b"x")]) + b"?", "behind the end"),
-        (lambda: produce([topic("a", *[b""] * MEMBERS_MAX)]), "an array of"),
-        (lambda: produce([topic("a" * 30_000, b"")] * 40), "that are no records"),
+        (lambda: produce([topic("a", b"x" * 100)])[:-50], "batch of 100 bytes exceeds the"),
+        (lambda: produce([topic("a", b"x")]) + b"?", "trailing bytes"),
+        (lambda: produce([topic("a", *[b""] * MEMBERS_MAX)]), "invalid array length"),
+        (lambda: produce([topic("a" * 30_000, b"")] * 40), "other than records"),
     ],
 )
 def test_what_is_no_produce_is_refused(sent: Any, reason: str) -> None:
