@@ -25,7 +25,9 @@ def checked_patterns(streams: object) -> str:
     patterns = {each.strip() for each in given.split(",")}
     for each in patterns:
         if not PATTERN.fullmatch(each):
-            raise ValueError(f"streams: {each!r} is no name of a stream, with * for any characters")
+            raise ValueError(
+                f"streams: {each!r} is not a valid stream name or pattern (* is a wildcard)"
+            )
     return ",".join(sorted(patterns))
 
 
@@ -34,7 +36,7 @@ def checked_position(name: object) -> str:
     if not (isinstance(name, str) and name.startswith("@")):
         return checked_stream(name)
     if len(name) > 1000:
-        raise ValueError("streams: a group takes patterns of less than 1,000 characters")
+        raise ValueError("streams: a group's patterns exceed the limit of 1,000 characters")
     return f"@{checked_patterns(name[1:])}"
 
 
@@ -44,7 +46,7 @@ def checked_group(name: object) -> str:
 
 def checked_index(name: object) -> str:
     if not isinstance(name, str):
-        raise TypeError(f"index: a name is wanted, not {type(name).__name__}")
+        raise TypeError(f"index: expected a name, got {type(name).__name__}")
     if not INDEX_NAME.fullmatch(name):
         raise ValueError(f"index: {name!r} does not match [a-z0-9][a-z0-9._-]{{0,63}}")
     return name
@@ -52,43 +54,47 @@ def checked_index(name: object) -> str:
 
 def _checked_name(what: str, name: object) -> str:
     if not isinstance(name, str):
-        raise TypeError(f"{what}: a name is wanted, not {type(name).__name__}")
+        raise TypeError(f"{what}: expected a name, got {type(name).__name__}")
     if not (GROUP_NAME if what == "group" else STREAM_NAME).fullmatch(name):
-        raise ValueError(f"{what}: {name!r} is not of letters, digits and . _ - up to 249")
+        raise ValueError(
+            f"{what}: {name!r} is not a valid name: use up to 249 letters, digits and . _ -"
+        )
     return name
 
 
 def checked_member(member: object) -> str:
     if not isinstance(member, str):
-        raise TypeError(f"member: a str is wanted, not {type(member).__name__}")
+        raise TypeError(f"member: expected a str, got {type(member).__name__}")
     if not 1 <= len(member) <= 256:
-        raise ValueError("member: 1 to 256 characters are wanted")
+        raise ValueError(f"member: expected 1 to 256 characters, got {len(member)}")
     return member
 
 
 def checked_key(key: object, name: str = "idempotency_key") -> str:
     """Return `key` if it is valid in an HTTP header."""
     if not isinstance(key, str):
-        raise TypeError(f"{name}: a str is wanted, not {type(key).__name__}")
+        raise TypeError(f"{name}: expected a str, got {type(key).__name__}")
     if not IDEMPOTENCY_KEY.fullmatch(key):
-        raise ValueError(f"{name}: 1 to 256 visible ASCII characters are wanted")
+        raise ValueError(f"{name}: expected 1 to 256 visible ASCII characters")
     return key
 
 
 def checked_config(config: object) -> dict[str, int | str | bool]:
     if not isinstance(config, Mapping):
-        raise TypeError(f"config: a mapping is wanted, not {type(config).__name__}")
+        raise TypeError(f"config: expected a mapping, got {type(config).__name__}")
     for name, value in config.items():
         if not isinstance(name, str) or not isinstance(value, int | str):
-            raise TypeError(f"config: names are str, values int, str or bool: {name!r}: {value!r}")
+            raise TypeError(
+                f"config: expected str names and int, str or bool values, got {name!r}: {value!r}"
+            )
     return dict(config)
 
 
 def checked_timeout(seconds: object) -> float:
     if not isinstance(seconds, int | float) or isinstance(seconds, bool):
-        raise TypeError(f"timeout: seconds are wanted, not {type(seconds).__name__}")
+        raise TypeError(f"timeout: expected a number of seconds, got {type(seconds).__name__}")
     if not 0 < seconds < float("inf"):
-        raise ValueError(f"timeout: {seconds} is not a positive number of seconds")
+        raise ValueError(f"timeout: expected a positive number of seconds, got {seconds}")
     return float(seconds)
 
 
@@ -99,26 +105,26 @@ def checked_token(token: object) -> str | None:
     if token is None:
         return None
     if not isinstance(token, str):
-        raise TypeError(f"token: a str is wanted, not {type(token).__name__}")
+        raise TypeError(f"token: expected a str, got {type(token).__name__}")
     token = token.strip()  # files end with a newline
     if not re.fullmatch(r"[\x21-\x7e]{1,1024}", token):
-        raise ValueError("token: 1 to 1024 visible ASCII characters are wanted")
+        raise ValueError("token: expected 1 to 1024 visible ASCII characters")
     return token
 
 
 def checked_offset(name: str, value: object) -> int:
     """Return `value` if it is an int; offsets may be negative."""
     if not isinstance(value, int) or isinstance(value, bool):
-        raise TypeError(f"{name}: an int is wanted, not {type(value).__name__}")
+        raise TypeError(f"{name}: expected an int, got {type(value).__name__}")
     if abs(value) > INTEGER_MAX:
-        raise ValueError(f"{name}: {value} is beyond 2**63 - 1")
+        raise ValueError(f"{name}: {value} exceeds 2**63 - 1")
     return value
 
 
 def checked_count(name: str, value: object, *, least: int = 0) -> int:
     number = checked_offset(name, value)
     if number < least:
-        raise ValueError(f"{name}: {number} is below {least}")
+        raise ValueError(f"{name}: expected {least} or more, got {number}")
     return number
 
 
@@ -126,7 +132,7 @@ def checked_compression(compression: object) -> str | None:
     if compression is None:
         return None
     if not isinstance(compression, str):
-        raise TypeError(f"compression: a str is wanted, not {type(compression).__name__}")
+        raise TypeError(f"compression: expected a str, got {type(compression).__name__}")
     checked_choice("compression", compression, tuple(CODECS))
     return compression
 
@@ -138,9 +144,9 @@ def checked_items(name: str, value: object, kind: type[T]) -> list[T]:
         items = [*items]
         if all(isinstance(item, kind) for item in items):
             return items
-    raise TypeError(f"{name}: a list of {kind.__name__} is wanted, not {value!r:.100}")
+    raise TypeError(f"{name}: expected a list of {kind.__name__}, got {value!r:.100}")
 
 
 def checked_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
-        raise ValueError(f"{name}: {value!r} is none of {', '.join(choices)}")
+        raise ValueError(f"{name}: expected one of {', '.join(choices)}, got {value!r}")

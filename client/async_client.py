@@ -362,7 +362,9 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
             "ttl_ms": int(checked_timeout(ttl) * 1000),
         }
         if (attempts is None) != (dead_letters is None):
-            raise ValueError("attempts and dead_letters go together: no record is dropped")
+            raise ValueError(
+                "attempts and dead_letters must be given together, so no record is lost"
+            )
         if dead_letters is not None:
             options["attempts"] = checked_count("attempts", attempts, least=1)
             options["dead_letters"] = checked_stream(dead_letters)

@@ -103,7 +103,7 @@ class MixedOutcome(OutcomeUnknown):
         failure = next((outcome for _, outcome in parts if isinstance(outcome, CuteError)), None)
         total = sum(count for count, _ in parts)
         then = f", then: {failure}" if failure else ""
-        super().__init__(f"{certain} of {total} records are certainly in{then}")
+        super().__init__(f"{certain} of {total} records are known to be written{then}")
         self.parts = list(parts)
         """Each batch's number of values, with their offsets or its error; in the values' order."""
 

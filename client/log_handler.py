@@ -106,7 +106,7 @@ class LogHandler(logging.Handler):
         lose = partial(self._lose, count)
         try:
             if not self._producer.offer(record, _Outcome(lose)):
-                lose("too many wait to be sent")
+                lose("the send buffer is full")
         except ClientUnusable as failure:
             lose(failure)
 
@@ -114,7 +114,7 @@ class LogHandler(logging.Handler):
         self._lost.append(count)
         if monotonic() >= self._told_at + TELL_EVERY_S:
             self._told_at = monotonic()
-            self._tell_stderr(f"log records for the stream {self._stream} are lost: {reason}")
+            self._tell_stderr(f"dropping log records for stream {self._stream}: {reason}")
 
     def _tell_stderr(self, text: str) -> None:
         if sys.stderr is not None:  # as in a program without a console
@@ -129,5 +129,5 @@ class LogHandler(logging.Handler):
         self._client.close()
         count = self._take_lost()
         if count:
-            self._tell_stderr(f"log records for the stream {self._stream} that are lost: {count}")
+            self._tell_stderr(f"log records dropped for stream {self._stream}: {count}")
         super().close()

@@ -23,7 +23,7 @@ Ts = TypeVarTuple("Ts")
 ENDING_S = 3.0
 """Time that calls get to notice that their client was closed, before they are cancelled."""
 
-_CLOSED = "the client is closed, or this was begun in the process before a fork"
+_CLOSED = "the client is closed, or this operation was started before a fork"
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -89,14 +89,14 @@ class LoopThread:
         if self.is_current:
             work.close()
             raise ClientUnusable(
-                "a future's callback runs on the client's own thread, where a call would wait for "
-                "itself: make it on another one"
+                "a future's callback runs on the client's own thread, where a blocking call would "
+                "deadlock: call the client from another thread"
             )
         future = self.submit(work)
         try:
             return future.result()
         except concurrent.futures.CancelledError as error:
-            raise OutcomeUnknown("the client was closed before an answer came") from error
+            raise OutcomeUnknown("the client was closed before a response arrived") from error
         except BaseException:
             future.cancel()
             raise

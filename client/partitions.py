@@ -25,8 +25,8 @@ def tell_of_partitions(about: str, count: int) -> None:
         told.add(stream)
         last = "" if count == 2 else f" to {stream}@{count - 1}"
         _log.warning(
-            "%s has %d partitions, and this is about the first alone: the others are streams of"
-            " their own, %s@1%s",
+            "%s has %d partitions, but this call uses only the first: the others are separate"
+            " streams, %s@1%s",
             stream,
             count,
             stream,

@@ -23,7 +23,7 @@ class _NoHeaders(dict[str, str]):
     """
 
     def _refuse(self, *args: object, **items: object) -> NoReturn:
-        raise TypeError("what was read cannot be changed: copy the headers with dict()")
+        raise TypeError("the headers of a fetched record are read-only: copy them with dict()")
 
     __setitem__ = __ior__ = setdefault = update = _refuse
 
@@ -111,7 +111,7 @@ def record_of(
     is_copy = False
     if isinstance(value, Record):
         if key is not None or headers is not None or timestamp is not None:
-            raise ValueError("a Record brings its own key, headers and timestamp")
+            raise ValueError("with a Record, set key, headers and timestamp in the Record itself")
         record, is_copy = value, value.offset is not None
         value, key = record.value, record.key
         headers, timestamp = record.headers, record.timestamp
@@ -142,9 +142,9 @@ def records_of(
     if not value:
         raise ValueError("a batch needs at least one record")
     if key is not None or headers is not None or timestamp is not None:
-        raise ValueError("give key, headers and timestamp in each Record of the list")
+        raise ValueError("with a list, set key, headers and timestamp in each Record")
     if any(item is None for item in value):
-        raise TypeError("a list holds Record, bytes or str; a tombstone is Record(None, key=…)")
+        raise TypeError("the list contains None; for a tombstone use Record(None, key=…)")
     return [record_of(item) for item in value]
 
 
@@ -155,7 +155,7 @@ def _bytes_of(name: str, value: object) -> bytes | None:
         return utf8(name, value)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    raise TypeError(f"{name}: bytes or str is wanted, not {type(value).__name__}")
+    raise TypeError(f"{name}: expected bytes or str, got {type(value).__name__}")
 
 
 def utf8(name: str, text: str) -> bytes:
@@ -164,7 +164,9 @@ def utf8(name: str, text: str) -> bytes:
         return text.encode()
     except UnicodeEncodeError as error:
         strange = text[error.start : error.start + 1]
-        raise ValueError(f"{name}: {strange!r} is no character; give bytes in its place") from None
+        raise ValueError(
+            f"{name}: {strange!r} cannot be encoded as UTF-8; pass bytes instead"
+        ) from None
 
 
 def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
@@ -174,10 +176,10 @@ def _checked_headers(headers: object, *, is_copy: bool) -> Mapping[str, str]:
             _due_ms(headers)
         return mapping_of(pairs_of(headers))
     if not isinstance(headers, Mapping):
-        raise TypeError(f"headers: a mapping is wanted, not {type(headers).__name__}")
+        raise TypeError(f"headers: expected a mapping, got {type(headers).__name__}")
     for name, text in headers.items():
         if not isinstance(name, str) or not isinstance(text, str):
-            raise TypeError(f"headers: names and values are str, not {name!r}: {text!r}")
+            raise TypeError(f"headers: expected str names and values, got {name!r}: {text!r}")
         if not (name.isascii() and text.isascii()):
             try:
                 (name + text).encode()
@@ -213,5 +215,5 @@ def _checked_timestamp(timestamp: object) -> int:
 def _tell_of_seconds() -> None:
     """Warn once: a program that sends one such timestamp sends many."""
     _log.warning(
-        "timestamp: a record is of early 1970, or after 9999: are these ms since the epoch?"
+        "timestamp: a record is dated early 1970 or after 9999; expected ms since the epoch"
     )

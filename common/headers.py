@@ -45,7 +45,7 @@ def mapping_of(pairs: object) -> dict[str, str]:
     Bytes may be given in their JSON form, `{"b64": …}`. Raises TypeError, ValueError.
     """
     if not isinstance(pairs, Sequence):
-        raise TypeError(f"header_list: a list of pairs is wanted, not {type(pairs).__name__}")
+        raise TypeError(f"header_list: expected a list of pairs, got {type(pairs).__name__}")
     listed = [_checked(pair) for pair in pairs]
     texts = {name: value for name, value in listed if isinstance(value, str)}
     return texts if len(texts) == len(listed) else ShownHeaders(listed)
@@ -58,7 +58,7 @@ def merged(headers: Mapping[str, str] | None, pairs: object) -> dict[str, str]:
     """
     found = mapping_of(pairs)
     if headers and headers != found:
-        raise ValueError("header_list: these are others than in headers; one of the two is enough")
+        raise ValueError("header_list: does not match headers; give only one of the two")
     return found
 
 
@@ -114,7 +114,7 @@ def in_json(pairs: HeaderList) -> list[tuple[str, str | dict[str, str] | None]]:
 
 def _checked(pair: object) -> tuple[str, str | bytes | None]:
     if not isinstance(pair, list | tuple) or len(pair) != 2 or not isinstance(pair[0], str):
-        raise TypeError(f"header_list: pairs of a name and a value are wanted, not {pair!r}")
+        raise TypeError(f"header_list: expected (name, value) pairs, got {pair!r}")
     name, value = _text(pair[0]), pair[1]
     if isinstance(value, dict) and [*value] == ["b64"]:
         value = base64.b64decode(value["b64"], validate=True)
@@ -125,7 +125,9 @@ def _checked(pair: object) -> tuple[str, str | bytes | None]:
             return name, bytes(value)
     if value is None or isinstance(value, str):
         return name, None if value is None else _text(value)
-    raise TypeError(f"header_list: {name!r} is text, bytes or None, not {type(value).__name__}")
+    raise TypeError(
+        f"header_list: expected text, bytes or None for {name!r}, got {type(value).__name__}"
+    )
 
 
 def _text(text: str) -> str:

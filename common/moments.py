@@ -28,7 +28,7 @@ _YEAR_10000_MS: Final = 253_402_300_800_000
 _YEAR_MS: Final = 365 * 86_400_000
 
 _ISO: Final = "2026-01-31T12:00:00Z"
-_ZONED: Final = f"write {_ISO}, or +01:00 for Z"
+_ZONED: Final = f"write {_ISO}, or an offset such as +01:00"
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _BEFORE: Final = re.compile("- ?([0-9].*)|([0-9].*) ago", re.IGNORECASE)
 _ON_DAY: Final = re.compile("(?:(yesterday|today) ?)?([0-9]{1,2}:.*)?", re.IGNORECASE)
@@ -56,14 +56,14 @@ def parse_moment(text: str, local: Local = Local.NONE) -> int:
     if re.fullmatch("[0-9]{1,19}|@[0-9]{1,11}", short):
         ms = int(short[1:]) * 1000 if short[0] == "@" else int(short)
         if ms >= _YEAR_10000_MS:
-            raise ValueError(f"{shown(text)} is after the year 9999: ms since the epoch are wanted")
+            raise ValueError(f"{shown(text)} is after the year 9999: expected ms since the epoch")
         return ms
     before = _BEFORE.fullmatch(short)
     if before is not None or short.lower() == "now":
         ago_ms = parse_span_ms(before[1] or before[2]) if before is not None else 0
         return max(0, to_ms(datetime.now(UTC)) - ago_ms)
     if _is_span(short):
-        raise ValueError(f"{shown(text)} is no time without a minus, as in -{short}")
+        raise ValueError(f"{shown(text)} is a duration: add a minus, as in -{short}")
     return max(0, to_ms(_dated(text, short, local)))
 
 
@@ -79,7 +79,7 @@ def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = par
     if isinstance(value, datetime):
         if value.tzinfo is None:
             raise ValueError(
-                f"{name}: {value!r} has no time zone: take datetime.now(UTC), or .astimezone()"
+                f"{name}: {value!r} has no time zone: use datetime.now(UTC), or .astimezone()"
             )
         return to_ms(value)
     if isinstance(value, str):
@@ -88,8 +88,8 @@ def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = par
         except ValueError as error:
             raise ValueError(f"{name}: {error}") from error
     if not isinstance(value, int) or isinstance(value, bool):
-        wanted = "ms as int, a datetime or a str is wanted"
-        raise TypeError(f"{name}: {wanted}, not {type(value).__name__}")
+        wanted = "expected ms as int, a datetime or a str"
+        raise TypeError(f"{name}: {wanted}, got {type(value).__name__}")
     return int(value)
 
 
@@ -109,15 +109,15 @@ def due_ms(text: object) -> int:
     Only ms and ISO 8601 with a zone are taken: a relative time would move with every read.
     """
     if not isinstance(text, str):
-        raise ValueError(f"{text!r} is no text")
+        raise ValueError(f"expected a string, got {text!r}")
     if re.fullmatch("[0-9]{1,19}", text, re.ASCII):
         ms = int(text)
-    elif (moment := _iso(plain(text), text, f"{_ISO}, nor ms since the epoch")).tzinfo is not None:
+    elif (moment := _iso(plain(text), text, f"{_ISO} or ms since the epoch")).tzinfo is not None:
         ms = to_ms(moment)
     else:
         raise ValueError(f"{shown(text)} has no time zone: {_ZONED}")
     if is_doubtful(ms):
-        raise ValueError(f"{shown(text)} is {moment_text(ms)}: ms since the epoch are wanted")
+        raise ValueError(f"{shown(text)} is {moment_text(ms)}: expected ms since the epoch")
     return max(0, ms)
 
 
@@ -171,7 +171,9 @@ def _dated(text: str, short: str, local: Local) -> datetime:
         raise ValueError(f"{shown(text)} is outside of the years 1 to 9999") from error
     if on_day is not None:
         zoned = f"{short}Z" if on_day[2] else f"{short} 00:00Z"
-        raise ValueError(f"{shown(text)} has no time zone: write {zoned}, or +01:00 for Z")
+        raise ValueError(
+            f"{shown(text)} has no time zone: write {zoned}, or an offset such as +01:00"
+        )
     raise ValueError(f"{shown(text)} has no time zone: {_ZONED}")
 
 
@@ -184,7 +186,7 @@ def _on_day(text: str, day: str | None, clock: str | None) -> datetime:
 def _iso(
     short: str,
     text: str,
-    examples: str = f"{_ISO} (`date -Is` prints it so), yesterday 09:00Z or -10m",
+    examples: str = f"{_ISO} (as `date -Is` prints), yesterday 09:00Z or -10m",
 ) -> datetime:
     """Parse ISO 8601. The zone may be `UTC`, or have lost its plus in a URL.
 
@@ -195,7 +197,9 @@ def _iso(
     try:
         return datetime.fromisoformat(zoned)
     except ValueError as error:
-        raise ValueError(f"{shown(text)} is no time such as {examples}") from error
+        raise ValueError(
+            f"{shown(text)} is not a valid time: expected one such as {examples}"
+        ) from error
 
 
 def _in_own_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
@@ -204,6 +208,6 @@ def _in_own_zone(text: str, moment: datetime, *, is_day: bool) -> datetime:
     if first != second and not is_day:
         either = f"{first.isoformat()} or {second.isoformat()}"
         raise ValueError(
-            f"{shown(text)} is no single moment, for clocks change then: write {either}"
+            f"{shown(text)} is ambiguous because the clocks change then: write {either}"
         )
     return first

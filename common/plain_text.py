@@ -24,11 +24,11 @@ GZIP: Final = b"\x1f\x8b\x08"
 _GZIP_WINDOW: Final = 16 + zlib.MAX_WBITS
 _UTF16: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 _PACKED: Final = {
-    b"\x28\xb5\x2f\xfd": ("packed with zstd", "zstdcat"),
-    b"\xfd7zXZ\x00": ("packed with xz", "xzcat"),
-    b"BZh91AY&SY": ("packed with bzip2", "bzcat"),
-    b"\x04\x22\x4d\x18": ("packed with lz4", "lz4cat"),
-    b"PK\x03\x04": ("a zip archive, as .xlsx is, too", "funzip"),
+    b"\x28\xb5\x2f\xfd": ("compressed with zstd", "zstdcat"),
+    b"\xfd7zXZ\x00": ("compressed with xz", "xzcat"),
+    b"BZh91AY&SY": ("compressed with bzip2", "bzcat"),
+    b"\x04\x22\x4d\x18": ("compressed with lz4", "lz4cat"),
+    b"PK\x03\x04": ("a zip archive or an .xlsx file", "funzip"),
 }
 """Formats that are refused, by magic bytes: a description, and the program that unpacks them."""
 _BEGINNINGS: Final = (GZIP, codecs.BOM_UTF8, *_UTF16, *_PACKED)
@@ -127,7 +127,7 @@ def _unzipped(chunks: Iterable[bytes]) -> Iterator[bytes]:
     except zlib.error as error:
         raise NoPlainText("its gzip data is damaged") from error
     if is_within:
-        raise NoPlainText("its gzip data ends too early")
+        raise NoPlainText("its gzip data is truncated")
 
 
 def _from_utf16(chunks: Iterable[bytes]) -> Iterator[bytes]:

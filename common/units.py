@@ -71,7 +71,7 @@ def parse_duration_ms(text: str) -> int:
     if re.search("[0-9] ?M($|[^A-Za-z])", short):
         raise ValueError(f"{shown(text)} may be minutes or months: write min, or days")
     if re.search("[0-9] ?(mo|mon|months?|y|yrs?|years?)$", short, re.IGNORECASE):
-        raise ValueError(f"{shown(text)}: months and years are not all as long: write days")
+        raise ValueError(f"{shown(text)}: months and years vary in length: write days")
     return _sum(text, short, DURATIONS, _DURATION)
 
 
@@ -83,7 +83,7 @@ def parse_span_ms(text: str) -> int:
         )
     duration_ms = parse_duration_ms(text)
     if duration_ms <= 0:
-        raise ValueError(f"{shown(text)} is not above 0")
+        raise ValueError(f"{shown(text)} must be greater than 0")
     return duration_ms
 
 
@@ -101,7 +101,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     """
     if re.search("[0-9],[0-9]", short):
         raise ValueError(
-            f"{shown(text)} has a comma: write 1.5 with a point, 1500 without anything"
+            f"{shown(text)} has a comma: write 1.5 with a decimal point, 1500 without a separator"
         )
     number = short.removeprefix("-")
     parts = _PART.findall(number)

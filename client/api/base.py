@@ -113,7 +113,7 @@ class Calls:
             limit = info.config.get("max.message.bytes")
             if isinstance(limit, int) and size > limit:
                 detail = (
-                    f"a record of {size} bytes: max.message.bytes of stream {stream} is {limit}"
+                    f"record of {size} bytes exceeds max.message.bytes of stream {stream} ({limit})"
                 )
                 return RecordTooLarge(detail, facts=refusal.facts | {"limit_bytes": limit})
         return refusal

@@ -58,12 +58,12 @@ def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None)
         return Conditions(if_offset, json.dumps(alone), stream_id)
     listed: Sequence[Any] = only_if if isinstance(only_if, list | tuple) else [only_if]
     if not listed:
-        raise ValueError("only_if: at least one condition is wanted")
+        raise ValueError("only_if: expected at least one condition")
     shaped = [*map(_shape_of, listed)]
     given = [stream_id, *(each.stream_id for each in listed)]
     ids = {checked_key(each, "stream_id") for each in given if each is not None}
     if len(ids) > 1:
-        detail = f"the conditions are about different streams: {', '.join(sorted(ids))}"
+        detail = f"the conditions refer to different streams: {', '.join(sorted(ids))}"
         raise ConditionFailed(detail, facts={"actual": -1})
     # An id for the whole list would limit its other conditions to one partition.
     is_common = stream_id is not None or all(each.stream_id is not None for each in listed)
@@ -89,19 +89,19 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
     if isinstance(condition, Unchanged):
         key = condition.key
         if not isinstance(key, bytes | str):
-            raise TypeError(f"key: bytes or str are wanted, not {type(key).__name__}")
+            raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
         raw = utf8("key", key) if isinstance(key, str) else key
         key_b64 = base64.b64encode(raw).decode()
         return "unchanged", {"key_b64": key_b64, "since": checked_after(condition.since)}
     if isinstance(condition, NoMatch):
         if not isinstance(condition.eq, str | int | float):
-            raise TypeError(f"eq: a str or a number is wanted, not {type(condition.eq).__name__}")
+            raise TypeError(f"eq: expected a str or a number, got {type(condition.eq).__name__}")
         name, after = checked_index(condition.index), checked_after(condition.after)
         eq = text_of("eq", condition.eq)
         if isinstance(eq, bytes):  # it has a surrogate, and only a query's terms can be bytes
             if eq.strip().startswith(b'"') and eq.strip().endswith(b'"'):
                 raise ValueError(
-                    "eq: a text in quotes cannot contain a surrogate; pass json.dumps(text),"
+                    "eq: a quoted string cannot contain a surrogate; pass json.dumps(text),"
                     " or use NoMatch.any"
                 )
             return "no_match", {"any": packed_items([{name: eq}]), "after": after}
@@ -110,13 +110,13 @@ def _shape_of(condition: object) -> tuple[str, dict[str, object]]:
     if isinstance(condition, NoMatchAny):
         after = checked_after(condition.after)
         return "no_match", {"any": packed_items(condition.items), "after": after}
-    raise TypeError(f"only_if: Unchanged or NoMatch are wanted, not {type(condition).__name__}")
+    raise TypeError(f"only_if: expected Unchanged or NoMatch, got {type(condition).__name__}")
 
 
 def checked_after(offset: object) -> int:
     """Return `offset` if it is an offset or -1. Raises TypeError, ValueError."""
     if not isinstance(offset, int) or isinstance(offset, bool):
-        raise TypeError(f"an offset is wanted, not {type(offset).__name__}")
+        raise TypeError(f"expected an offset, got {type(offset).__name__}")
     if offset < -1:
-        raise ValueError(f"offset {offset}: -1 or more is wanted")
+        raise ValueError(f"offset: expected -1 or more, got {offset}")
     return offset

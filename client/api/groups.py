@@ -146,7 +146,7 @@ class GroupCalls(TermCalls):
     async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
         """End a lease now; fine if it has ended. Raises LeaseLost if another member holds it."""
         if not isinstance(lease, Lease):
-            raise TypeError(f"lease: a Lease is wanted, not {type(lease).__name__}")
+            raise TypeError(f"lease: expected a Lease, got {type(lease).__name__}")
         path = _path_of(lease.group, lease.stream, "lease")
         body: dict[str, object] = {"lease": lease.number}
         await self._change("DELETE", path, body, lambda body: None, timeout, lease.cluster)
@@ -199,7 +199,7 @@ class GroupCalls(TermCalls):
         commits = checked_items("commits", commits, TxCommit)
         jobs = checked_items("jobs", jobs, TxJob)
         if not (appends or commits or jobs):
-            raise ValueError("a transaction has at least one append, commit or job")
+            raise ValueError("a transaction needs at least one append, commit or job")
         appends = [
             append
             if append.only_if is None

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence, Set
 
 from ..arguments import checked_index
 
-_WANTED = 'a list of terms is wanted, such as [("type", ["Joined"]), ("tag", "course:1")]'
+_WANTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "course:1")]'
 
 
 def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
@@ -16,7 +16,7 @@ def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
     if len(items) == 1 and isinstance(only := items[0], list | tuple) and _holds_items(only):
         items = only
     if not items:
-        raise ValueError("a query has at least one item; [] is the item that matches all records")
+        raise ValueError("a query needs at least one item; [] is the item that matches all records")
     return [[_packed_term(*term) for term in _terms_of(item)] for item in items]
 
 
@@ -43,7 +43,7 @@ def _terms_of(item: object) -> Sequence[tuple[object, object]]:
     if isinstance(item, Mapping):
         return list(item.items())
     if not isinstance(item, list | tuple) or not all(map(_is_term, item)):
-        raise TypeError(f"item: {_WANTED}, not {item!r:.100}")
+        raise TypeError(f"item: {_WANTED}, got {item!r:.100}")
     return item
 
 
@@ -73,5 +73,5 @@ def _packed_value(name: str, value: object) -> object:
     if isinstance(value, float) and math.isfinite(value):
         return float(value)
     if isinstance(value, int | float):
-        raise ValueError(f"{name}: a finite number of 64 bits is wanted, not {value}")
-    raise TypeError(f"{name}: str, bytes, a number or None is wanted, not {type(value).__name__}")
+        raise ValueError(f"{name}: expected a finite 64-bit number, got {value}")
+    raise TypeError(f"{name}: expected str, bytes, a number or None, got {type(value).__name__}")

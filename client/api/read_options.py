@@ -54,11 +54,11 @@ class ReadOptions:
             timestamp = moment_ms("timestamp", self.timestamp, parse_place)
             checked_count("timestamp", timestamp)
         if self.offset is not None and self.timestamp is not None and self.order == "asc":
-            raise ValueError("offset and timestamp exclude each other")
+            raise ValueError("offset and timestamp are mutually exclusive")
         if self.offset is not None and self.until_ms is not None and self.order == "desc":
-            raise ValueError('with order="desc", offset and a time as until exclude each other')
+            raise ValueError('with order="desc", offset cannot be combined with a time in until')
         if self.key is not None and not isinstance(self.key, bytes | str):
-            raise TypeError(f"key: bytes or str is wanted, not {type(self.key).__name__}")
+            raise TypeError(f"key: expected bytes or str, got {type(self.key).__name__}")
         if self.stream_id is not None:
             checked_key(self.stream_id, "stream_id")
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -120,14 +120,17 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
     if end is None:
         return None, None
     if isinstance(end, str) and end.strip().isdigit() and len(end.strip()) <= 12:
-        raise TypeError(f"{name}: an offset is an int, and {end!r} is no time")
+        raise TypeError(f"{name}: expected an offset as int or a time, got the string {end!r}")
     if isinstance(end, str | datetime):
         return None, checked_count(name, moment_ms(name, end, parse_place))
     if not isinstance(end, int) or isinstance(end, bool):
-        wanted = "an offset as int, or a time as datetime or str is wanted"
-        raise TypeError(f"{name}: {wanted}, not {type(end).__name__}")
+        wanted = "expected an offset as int or a time as datetime or str"
+        raise TypeError(f"{name}: {wanted}, got {type(end).__name__}")
     if is_time_not_offset(end, start if isinstance(start, int) else None):
-        _tell(f"{name}=%d is taken for a time in ms, though an int is an offset there", end)
+        _tell(
+            f"{name}=%d is interpreted as a time in ms, although an int normally means an offset",
+            end,
+        )
         return None, end
     return checked_count(name, end), None
 
@@ -135,10 +138,10 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
 def tell_of_seconds(until: int | None, high_watermark: int) -> None:
     """Warn if the offset `until` is far beyond the stream's end, and a recent time in seconds."""
     if until is not None and until > max(10**9, 2 * high_watermark) and is_recent(1000 * until):
-        _tell("%d is taken for an offset beyond the end, though it looks like seconds", until)
+        _tell("%d is interpreted as an offset past the end, but looks like Unix seconds", until)
 
 
 def _tell(warning: str, number: int) -> None:
     if warning not in _told:
         _told.add(warning)
-        _log.warning(f"{warning}: give a time as a datetime or a text", number)
+        _log.warning(f"{warning}: pass a time as a datetime or a string", number)

@@ -135,8 +135,8 @@ class ReadCalls(Calls):
             left_s = seconds + min(0, wait_s)
             if left_s <= 0:
                 raise Unavailable(
-                    f"{len(gathered.records)} records were found up to offset {wanted.offset} when"
-                    f" {seconds:g} s were over: give a longer timeout, or take read_iter()"
+                    f"timed out after {seconds:g} s with {len(gathered.records)} records found"
+                    f" up to offset {wanted.offset}: increase the timeout, or use read_iter()"
                 )
             if wanted.wait_ms:
                 wanted = replace(wanted, wait_ms=max(0, ceil(1000 * wait_s)))
@@ -214,14 +214,14 @@ class ReadCalls(Calls):
         tombstone; UnknownStream, OffsetTrimmed.
         """
         if not isinstance(key, bytes | str):
-            raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
+            raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
         if as_of is not None:
             checked_count("as_of", as_of)
         checked_choice("consistency", consistency, CONSISTENCIES)
         path = wire.path_of("v1", "streams", checked_stream(stream), "keys")
         quoted = wire.quoted(key)
         if not quoted:
-            raise ValueError("key: an empty one has no address; search for it with an index")
+            raise ValueError("key: cannot look up an empty key; search for it with an index")
         query = {"as_of": as_of} | self._freshness(consistency, max_lag_ms, after)
         if len(quoted) <= wire.ADDRESS_BYTES_MAX // 2:
             call = Call("GET", f"{path}/{quoted}", query=query)
@@ -381,8 +381,8 @@ def _tell_of_more(stream: str, count: int) -> None:
     if stream not in _told and len(_told) < _TOLD_MAX:
         _told.add(stream)
         _log.warning(
-            "read(%r) returned %d records, and there may be more: read_iter() yields them all,"
-            " limit= says how many are wanted",
+            "read(%r) returned %d records, and there may be more: use read_iter() to get them all,"
+            " or pass limit=",
             stream,
             count,
         )

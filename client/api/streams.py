@@ -67,7 +67,7 @@ class StreamCalls(Calls):
         UnknownStream.
         """
         if not isinstance(key, bytes | str):
-            raise TypeError(f"key: bytes or str is wanted, not {type(key).__name__}")
+            raise TypeError(f"key: expected bytes or str, got {type(key).__name__}")
         names = (await self.stream(stream, timeout=timeout)).partitions or [stream]
         return names[partition_of(key.encode() if isinstance(key, str) else key, len(names))]
 

@@ -99,7 +99,9 @@ class TermCalls(Calls):
                 info = await self._caller.call(call, Attempts(attempts.deadline), stream_info_from)
                 found[stream] = info.id
             if wanted is not None and wanted != found[stream]:
-                detail = f"the condition is about stream {wanted}, but {stream} is {found[stream]}"
+                detail = (
+                    f"the condition is for stream id {wanted}, but {stream} has {found[stream]}"
+                )
                 part = {"part": "appends", "part_index": at} if is_transaction else {}
                 raise ConditionFailed(detail, facts={"actual": -1, "id": found[stream], **part})
 
@@ -127,9 +129,9 @@ def text_of(name: str, term: object) -> bytes | str | None:
         return sendable(term)
     if isinstance(term, bool | int | float):
         if not math.isfinite(term):
-            raise ValueError(f"{name}: a finite number is wanted, not {term}")
+            raise ValueError(f"{name}: expected a finite number, got {term}")
         return json.dumps(term)
-    raise TypeError(f"{name}: bytes, str or a number is wanted, not {type(term).__name__}")
+    raise TypeError(f"{name}: expected bytes, str or a number, got {type(term).__name__}")
 
 
 def is_mistakable(term: object) -> bool:

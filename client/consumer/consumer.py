@@ -113,7 +113,7 @@ class Consumer:
         except CuteError as failure:
             if error is None:
                 raise
-            error.add_note(f"Besides, what was done since the last commit is not noted: {failure}")
+            error.add_note(f"Also failed to commit the latest progress: {failure}")
 
     def __aiter__(self) -> Self:
         return self
@@ -141,7 +141,9 @@ class Consumer:
         if self.is_stopped:
             return False
         if not self._upkeep:
-            raise ClientUnusable("a consumer works in its block: with log.consume(…) as records")
+            raise ClientUnusable(
+                "use a consumer as a context manager: with log.consume(…) as records"
+            )
         if self._unread:
             # This process slept past its lease: wait until the lease is renewed or lost.
             await asyncio.wait(self._upkeep, timeout=LOOK_S, return_when=asyncio.FIRST_COMPLETED)
@@ -179,7 +181,9 @@ class Consumer:
         there is no current record, or it is done already.
         """
         if self._in_hand is None:
-            raise ValueError("no record is in hand: ask for one first, and transact once for each")
+            raise ValueError(
+                "no current record: fetch one first, and call transact once per record"
+            )
         done, lease = self._behind(self._in_hand), self._lease
         offset, metadata = done
         commit = TxCommit(self._group, self._stream, offset, lease, lease.stream_id, metadata)
@@ -197,7 +201,13 @@ class Consumer:
             except CuteError as failure:
                 if not failure.retryable:
                     raise
-                _log.warning("a consumer waits for the cluster", extra={"error": failure.detail})
+                _log.warning(
+                    "commit of group %s on stream %s failed, retrying: %s",
+                    self._group,
+                    self._stream,
+                    failure.detail,
+                    extra={"error": failure.detail},
+                )
 
     async def _commit(self, timeout: float | None = None) -> None:
         done = self._done

@@ -125,7 +125,13 @@ class HeldLease:
             except CuteError as failure:
                 if not failure.retryable:
                     raise
-                _log.warning("a lease waits for the cluster", extra={"error": failure.detail})
+                _log.warning(
+                    "lease renewal of group %s on stream %s failed, retrying: %s",
+                    self._group,
+                    self._stream,
+                    failure.detail,
+                    extra={"error": failure.detail},
+                )
                 await asyncio.sleep(LOOK_S)
                 continue
             if renewed.number != lease.number:
@@ -133,13 +139,13 @@ class HeldLease:
                     await self._log.release_lease(renewed)
                 if renewed.stream_id != lease.stream_id:
                     raise UnknownStream(
-                        f"stream {self._stream} is another one now: if it was created again, groups"
+                        f"stream {self._stream} was replaced: if it was recreated, groups"
                         " start at its first record; if it was restored, it may lack the newest"
-                        " records, and groups keep their places",
+                        " records, and groups keep their offsets",
                         code="stream_replaced",
                         facts={"id": renewed.stream_id},
                     )
-                raise LeaseLost("somebody else had the lease meanwhile, or moved the group")
+                raise LeaseLost("another member took the lease or changed the group's offset")
             self._ends_at = asked_at + TTL_MS / 1000
 
     async def _held(self) -> Lease:

@@ -168,7 +168,9 @@ class CuteAggregateRecorder(AggregateRecorder):
         with closing(pages):
             for page in pages:
                 if page.records:
-                    raise IntegrityError(f"{aggregate} has version {_version(page.records[0])}")
+                    raise IntegrityError(
+                        f"{aggregate} already has version {_version(page.records[0])}"
+                    )
                 ends.append(page.high_watermark)
                 stream_id = stream_id or page.stream_id
         return Unchanged(aggregate, ends[0] - 1, stream_id)
@@ -233,7 +235,7 @@ def _versions_by_aggregate(events: Sequence[StoredEvent]) -> dict[str, list[int]
     versions = defaultdict[str, list[int]](list)
     for event in events:
         if not 0 <= event.originator_version < _VERSION_END:
-            raise DataError(f"version {event.originator_version}: 0 to 2**63 - 1 is wanted")
+            raise DataError(f"invalid version {event.originator_version}: expected 0 to 2**63 - 1")
         versions[str(event.originator_id)].append(event.originator_version)
     for aggregate, numbers in versions.items():
         if len(set(numbers)) < len(numbers):

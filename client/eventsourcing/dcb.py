@@ -110,7 +110,7 @@ class CuteDCBRecorder(DCBRecorder):
         that position is beyond the end, or from a stream that has been replaced.
         """
         if not events:
-            raise ProgrammingError("an append has at least one event")
+            raise ProgrammingError("an append needs at least one event")
         only_if = None
         if condition is not None:
             items = _items_of(condition.fail_if_events_match)
@@ -205,7 +205,7 @@ def _offset_of(position: int | None) -> int:
 
 def _record_of(event: DCBEvent) -> Record:
     if isinstance(event.tags, str) or not all(isinstance(tag, str) for tag in event.tags):
-        raise TypeError(f"tags: a list of str is wanted, not {event.tags!r:.100}")
+        raise TypeError(f"tags: expected a list of str, got {event.tags!r:.100}")
     tags = json.dumps([*event.tags], ensure_ascii=False, separators=(",", ":"))
     return Record(event.data, headers={"type": event.type, "tags": tags})
 

@@ -31,7 +31,7 @@ class Factory(
         server = self._variable("CUTE_SERVER")
         if server is None:
             raise InfrastructureFactoryError(
-                f"{' or '.join(self.env.create_keys('CUTE_SERVER'))} is not set: it names nodes of"
+                f"{' or '.join(self.env.create_keys('CUTE_SERVER'))} is not set: expected nodes of"
                 " the cluster, as HOST:PORT[,HOST:PORT…]"
             )
         token, ca = self._variable("CUTE_TOKEN"), self._variable("CUTE_CA")
@@ -88,7 +88,7 @@ class Factory(
         kind: type[R] = given or (resolve_topic(topic) if topic else base)
         if not issubclass(kind, base):
             raise InfrastructureFactoryError(
-                f"{kind.__name__} is no {base.__name__}: if it belongs to another database, set"
-                f" {self.env.create_keys(self.PERSISTENCE_MODULE)[0]} to that one's module"
+                f"{kind.__name__} is not a {base.__name__}: if it belongs to another database, set"
+                f" {self.env.create_keys(self.PERSISTENCE_MODULE)[0]} to that database's module"
             )
         return kind

@@ -74,6 +74,6 @@ class Provenance:
 
 def stale(stream: str, what: str) -> IntegrityError:
     return IntegrityError(
-        f"stream {stream} was restored or created again, and {what} has not been read from it"
+        f"stream {stream} was restored or recreated, and {what} has not been read from it"
         " since: load it again, and restart an application that caches it"
     )

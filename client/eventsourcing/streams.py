@@ -87,7 +87,7 @@ def header_of(record: Record, name: str) -> str:
         return record.headers[name]
     except KeyError:
         raise DataError(
-            f"the record at offset {record.offset} is no event: it lacks the header {name}"
+            f"the record at offset {record.offset} is not an event: missing header {name}"
         ) from None
 
 

@@ -76,7 +76,9 @@ class CuteTrackingRecorder(TrackingRecorder):
                     written = receipt.appends[-1]
                     self._written[name] = _Tracked(number, written.first_offset, written.stream_id)
                     return receipt
-        raise IntegrityError(f"{name} is tracked up to {newest.notification_id}; came {number}")
+        raise IntegrityError(
+            f"{name} is already tracked up to {newest.notification_id}, got {number}"
+        )
 
     def _identified(self, application_name: str) -> _Tracked:
         """Return the newest record with the stream's id, which is read first: that fails closed."""

@@ -206,7 +206,7 @@ class LogCalls(GroupCalls):
             return await self._log_page(options, timeout)
         except Refused as refusal:
             if refusal.code == "not_found":
-                refusal.add_note("This node is of an older build, which has no /v1/log.")
+                refusal.add_note("This node runs an older version that does not support /v1/log.")
             raise
         session.see(page.index)
         began = page.index if options.is_first else options.began

@@ -50,7 +50,7 @@ class LogOptions:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
         checked_choice("order", self.order, ORDERS)
         if self.key is not None and not isinstance(self.key, bytes | str):
-            raise TypeError(f"key: bytes or str is wanted, not {type(self.key).__name__}")
+            raise TypeError(f"key: expected bytes or str, got {type(self.key).__name__}")
         self.query()
 
     def query(self) -> dict[str, int | str | bytes | None]:
@@ -123,7 +123,7 @@ def _until(until: object) -> int | str | None:
     if until is None:
         return None
     if isinstance(until, str) and until.strip().isdigit() and len(until.strip()) <= 12:
-        raise TypeError(f"until: a Raft index is an int, and {until!r} is no time")
+        raise TypeError(f"until: expected a Raft index as int or a time, got the string {until!r}")
     if isinstance(until, str | datetime):
         return time_text(moment_ms("until", until, parse_place))
     return checked_count("until", until)
@@ -131,14 +131,14 @@ def _until(until: object) -> int | str | None:
 
 def _header_parameters(headers: object) -> dict[str, str]:
     if not isinstance(headers, Mapping):
-        raise TypeError(f"headers: a mapping is wanted, not {type(headers).__name__}")
+        raise TypeError(f"headers: expected a mapping, got {type(headers).__name__}")
     parameters = {}
     for name, wanted in headers.items():
         if not isinstance(name, str):
-            raise TypeError(f"headers: names are str, not {name!r}")
+            raise TypeError(f"headers: expected str names, got {name!r}")
         values = checked_items(f"headers: {name}", wanted, str)
         if not (name and values):
-            raise ValueError(f"headers: a name and a value are wanted, not {name!r}: {wanted!r}")
+            raise ValueError(f"headers: expected a name and a value, got {name!r}: {wanted!r}")
         escaped = (each.replace("\\", "\\\\").replace(",", "\\,") for each in values)
         parameters[f"header.{quoted(name, 'headers')}"] = ",".join(escaped)
     return parameters

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import replace
 from typing import TypeAlias, get_args
 
-from ..arguments import checked_choice
+from ..arguments import checked_choice, checked_patterns
 from ..errors import Gap, Refused
 from ..models.log import LogGap, LogPage
 from ..tail.tail import LAG_MS_MAX, OnGap
@@ -48,7 +48,12 @@ class LogPages:
             except Refused as failure:
                 if not is_worth_repeating(failure):
                     raise
-                _log.warning("tail waits for the cluster", extra={"error": failure.detail})
+                _log.warning(
+                    "tail of %s in global order failed, retrying: %s",
+                    checked_patterns(self._options.streams),
+                    failure.detail,
+                    extra={"error": failure.detail},
+                )
                 await asyncio.sleep(backoff.pause_s(failures))
                 failures += 1
                 continue
@@ -72,7 +77,7 @@ class LogPages:
                 )
             raise error
         if gaps:
-            _log.warning("removed records are skipped: %s", _as_error(gaps, options.after).detail)
+            _log.warning("skipping removed records: %s", _as_error(gaps, options.after).detail)
         self._told = set(page.gaps)
         self._options = options.behind(page, is_endless=is_endless)
         return replace(page, gaps=gaps)
@@ -83,8 +88,8 @@ def _as_error(gaps: list[LogGap], after: int) -> Gap:
     what = {
         "trim": f"stream {gap.stream} was trimmed",
         "deleted": f"stream {gap.stream} was deleted",
-    }.get(gap.why, "streams were deleted whose names are not known any more")
-    more = f"; there are {len(gaps)} gaps in all" if len(gaps) > 1 else ""
+    }.get(gap.why, "streams were deleted (names no longer known)")
+    more = f"; {len(gaps)} gaps in total" if len(gaps) > 1 else ""
     detail = f"{what}, with records up to entry {gap.through}, and the reader is at {after}{more}"
     facts = {"stream": gap.stream, "why": gap.why, "gaps": gaps}
     return Gap(after + 1, gap.through + 1, facts=facts, detail=detail)

@@ -66,7 +66,7 @@ def checked(kind: type[T], shape: Any) -> T:
     try:
         return msgspec.convert(shape, kind)
     except (msgspec.ValidationError, UnicodeError) as error:  # JSON can hold half a character
-        raise MalformedAnswer(f"the answer is not understood: {error}") from error
+        raise MalformedAnswer(f"malformed response: {error}") from error
 
 
 def typed(kind: type[T]) -> Callable[[Any], T]:
@@ -79,7 +79,9 @@ def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
 
     def decode_list(shapes: Any) -> list[T]:
         if not isinstance(shapes, list):
-            raise MalformedAnswer(f"a list is wanted, not {type(shapes).__name__}")
+            raise MalformedAnswer(
+                f"malformed response: expected a list, got {type(shapes).__name__}"
+            )
         return [*map(decode, shapes)]
 
     return decode_list
@@ -90,7 +92,7 @@ def field_of(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
 
     def decode_field(shape: Any) -> T:
         if not isinstance(shape, dict) or name not in shape:
-            raise MalformedAnswer(f"the answer lacks {name}")
+            raise MalformedAnswer(f"malformed response: missing field {name}")
         return decode(shape[name])
 
     return decode_field

@@ -133,7 +133,7 @@ def log_page_from(body: Any, *, is_down: bool) -> LogPage:
             records += reversed(found) if is_down else found
             batches += [(number, stream_id)] * len(found)
     except (msgspec.MsgspecError, IndexError, TypeError, ValueError) as error:
-        raise MalformedAnswer(f"no page of the one order: {error}") from error
+        raise MalformedAnswer(f"malformed /v1/log response: {error}") from error
     return LogPage(
         records,
         answer.next,

@@ -112,7 +112,9 @@ class StoredBatches:
         try:
             return int(self.headers[name])
         except (KeyError, ValueError) as error:
-            raise MalformedAnswer(f"the answer lacks the header {name}") from error
+            raise MalformedAnswer(
+                f"malformed response: missing or invalid header {name}"
+            ) from error
 
 
 def page_from(

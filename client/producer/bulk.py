@@ -120,7 +120,7 @@ class Bulk:
 def listed_values(values: Iterable[Record | bytes | str]) -> list[Record | bytes | str]:
     """Return `values` as a list. Raises TypeError for one value: a str would go by letters."""
     if isinstance(values, str | bytes | bytearray | memoryview | Record):
-        raise TypeError(f"values: an iterable of values is wanted, not {type(values).__name__}")
+        raise TypeError(f"values: expected an iterable of values, got {type(values).__name__}")
     return [*values]
 
 

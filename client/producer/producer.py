@@ -51,13 +51,17 @@ class ProducerConfig:
 
     def __post_init__(self) -> None:
         if not isinstance(self.linger_ms, int | float) or isinstance(self.linger_ms, bool):
-            raise TypeError(f"linger_ms: a number is wanted, not {type(self.linger_ms).__name__}")
+            raise TypeError(f"linger_ms: expected a number, got {type(self.linger_ms).__name__}")
         if not 0 <= self.linger_ms < float("inf"):
-            raise ValueError(f"linger_ms: {self.linger_ms} is not 0 or more")
+            raise ValueError(
+                f"linger_ms: expected a finite number, 0 or more, got {self.linger_ms}"
+            )
         for name in ("batch_bytes", "in_flight", "buffer_bytes", "batch_records"):
             checked_count(name, getattr(self, name), least=1)
         if self.batch_records > BATCH_RECORDS_MAX:
-            raise ValueError(f"batch_records: at most {BATCH_RECORDS_MAX}")
+            raise ValueError(
+                f"batch_records: expected at most {BATCH_RECORDS_MAX}, got {self.batch_records}"
+            )
         checked_compression(self.compression)
 
 
@@ -204,7 +208,7 @@ class BatchingProducer:
 
     def check_fits(self, size: int) -> None:
         if size > self._buffer_bytes:
-            raise ValueError(f"a record of {size} bytes does not fit into buffer_bytes")
+            raise ValueError(f"record of {size} bytes exceeds buffer_bytes ({self._buffer_bytes})")
 
     @property
     def free_bytes(self) -> int:
@@ -318,7 +322,7 @@ class BatchingProducer:
         open_count = self._window.record_count + len(self._open.rows)
         if failed_count + open_count:
             _log.error(
-                "records sent to the stream %s and not known to be in it: %d (%s)",
+                "records sent to stream %s but not acknowledged: %d (%s)",
                 self.stream,
                 failed_count + open_count,
                 failure or "their producer was not closed",
@@ -355,7 +359,7 @@ class BatchingProducer:
 def add_failure(error: BaseException, failure: CuteError) -> None:
     """Note `failure` on `error`, which ended the producer's block and would hide it."""
     if failure is not error:
-        error.add_note(f"Besides, records sent before were refused or lost: {failure}")
+        error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
 
 
 _used: dict[BatchingProducer, int] = {}

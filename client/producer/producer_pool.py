@@ -100,7 +100,7 @@ class ProducerPool:
             async with asyncio.timeout(attempts.remaining_s(monotonic())):
                 await self._slots.acquire()
         except TimeoutError:
-            raise Throttled("as many appends as this client allows are under way") from None
+            raise Throttled("timed out: this client has too many appends in flight") from None
 
     async def _append_on(
         self,

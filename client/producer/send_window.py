@@ -120,7 +120,7 @@ class SendWindow:
 
     async def close(self) -> None:
         """Fail all unsettled batches with OutcomeUnknown. `run` must not be running."""
-        await self._abandon(OutcomeUnknown("the producer was closed before an answer came"))
+        await self._abandon(OutcomeUnknown("the producer was closed before a response arrived"))
 
     async def _fill(self) -> None:
         while self._queue and len(self._flights) < self._in_flight:

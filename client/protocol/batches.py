@@ -200,7 +200,7 @@ def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
         try:
             header = _HEADER.unpack_from(view, position)
         except struct.error as error:
-            raise MalformedAnswer("the batches end early") from error
+            raise MalformedAnswer("truncated batch data") from error
         data = view[position : position + header[4]]
         _check(header, data)
         if header[7] + header[6] <= cut.start:  # an earlier call has decoded it
@@ -226,9 +226,9 @@ def _check(header: tuple[Any, ...], data: memoryview) -> None:
 
     crc, magic, version, _, size = header[:5]
     if (magic, version) != (_MAGIC, _VERSION) or not HEADER_SIZE <= size == len(data):
-        raise MalformedAnswer(f"no whole batch: magic {magic:#06x}, version {version}")
+        raise MalformedAnswer(f"invalid or truncated batch: magic {magic:#06x}, version {version}")
     if crc32c(data[4:]) != crc:
-        raise MalformedAnswer("a batch's checksum is wrong")
+        raise MalformedAnswer("batch checksum mismatch")
 
 
 def _wanted(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iterable[Record]:
@@ -241,9 +241,9 @@ def _wanted(header: tuple[Any, ...], body: bytes | memoryview, cut: Cut) -> Iter
             sparse = _sparse_decoder.decode(body)
             rows, offsets = [row[:4] for row in sparse], [base + row[4] for row in sparse]
     except (msgspec.MsgspecError, ValueError) as error:
-        raise MalformedAnswer(f"no records: {error}") from error
+        raise MalformedAnswer(f"cannot decode the batch's records: {error}") from error
     if len(rows) != count:
-        raise MalformedAnswer(f"{len(rows)} records where a batch says {count}")
+        raise MalformedAnswer(f"expected {count} records in the batch, got {len(rows)}")
     if base < cut.start or base + span > cut.end:
         kept = [at for at, offset in enumerate(offsets) if cut.start <= offset < cut.end]
         offsets, rows = [offsets[at] for at in kept], [rows[at] for at in kept]
@@ -270,20 +270,20 @@ def _unpacked(codec: int, body: memoryview, count: int) -> bytes | memoryview:
     if codec == 0:
         return body
     if codec not in (1, 2):
-        raise MalformedAnswer(f"codec {codec} is not known to this client")
+        raise MalformedAnswer(f"compression codec {codec} is not supported by this client")
     make, failures = _DECOMPRESSORS[codec]()
     plain_max = BODY_BYTES_MAX if codec == 1 else min(BODY_BYTES_MAX, _LZ4_RATIO_MAX * len(body))
     try:
         decompressor = make()
         plain: bytes = decompressor.decompress(body, plain_max)
     except failures as error:
-        raise MalformedAnswer(f"a batch's body: {error}") from error
+        raise MalformedAnswer(f"cannot decompress the batch: {error}") from error
     if not decompressor.eof and len(plain) == BODY_BYTES_MAX and count <= _COUNT_MAX:
         placeholders = _encoder.encode([_TOO_LARGE] * count)
         if placeholders.startswith(plain[: 1 if count < 16 else 3]):  # an array of as many rows
             return placeholders
     if not decompressor.eof or decompressor.unused_data:
-        raise MalformedAnswer("a batch's body is not one whole frame")
+        raise MalformedAnswer("batch body is not exactly one compressed frame")
     return plain
 
 

@@ -159,7 +159,7 @@ def page_parts(payload: bytes) -> tuple[PageHead, bytes]:
         end = start + _HEAD_SIZE.unpack_from(payload)[0]
         return _page_decoder.decode(payload[start:end]), payload[end:]
     except (struct.error, msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise MalformedFrame(f"no page: {error}") from error
+        raise MalformedFrame(f"malformed page: {error}") from error
 
 
 def frames_in(data: bytes) -> tuple[list[Frame], bytes]:
@@ -168,7 +168,7 @@ def frames_in(data: bytes) -> tuple[list[Frame], bytes]:
     while len(data) - at >= _FRAME.size:
         size, request_id, kind = _FRAME.unpack_from(data, at)
         if not _SIZE_MIN <= size <= ANSWER_BYTES_MAX:
-            raise MalformedFrame(f"a frame of {size} bytes")
+            raise MalformedFrame(f"invalid frame size: {size} bytes")
         end = at + _SIZE_BYTES + size
         if end > len(data):
             break

@@ -144,7 +144,7 @@ def record_from(shape: Mapping[str, Any]) -> Record:
             shape.get("offset"),
         )
     except (AttributeError, TypeError, ValueError) as error:
-        raise MalformedAnswer(f"not a record: {error}") from error
+        raise MalformedAnswer(f"malformed record: {error}") from error
 
 
 def bytes_from(shape: Mapping[str, Any], name: str) -> bytes | None:
@@ -157,7 +157,7 @@ def bytes_from(shape: Mapping[str, Any], name: str) -> bytes | None:
         return None if encoded is None else base64.b64decode(encoded, validate=True)
     if isinstance(value, str):
         return value.encode()
-    raise TypeError(f"{name}: bytes or text is wanted, not {type(value).__name__}")
+    raise TypeError(f"{name}: expected bytes or str, got {type(value).__name__}")
 
 
 def json_shape(record: Record) -> dict[str, object]:
@@ -199,8 +199,8 @@ def decode_body(content_type: str, body: bytes) -> Any:
         if kind in (BYTES, LOG):
             return body
     except (ValueError, msgpack.exceptions.UnpackException, RecursionError) as error:
-        raise MalformedAnswer(f"not {kind}: {error}") from error
-    raise MalformedAnswer(f"an answer of type {kind or 'none'} is not understood")
+        raise MalformedAnswer(f"response is not valid {kind}: {error}") from error
+    raise MalformedAnswer(f"unsupported response content type: {kind or 'none'}")
 
 
 def json_body(members: Mapping[str, object]) -> bytes:
@@ -214,9 +214,9 @@ def _in_json(name: str, value: object) -> bytes:
     try:
         return json.dumps(value, ensure_ascii=False, allow_nan=False).encode()
     except TypeError:
-        raise TypeError(f"{name}: {value!r:.100} is no text or number") from None
+        raise TypeError(f"{name}: expected a string or a number, got {value!r:.100}") from None
     except ValueError:
-        raise ValueError(f"{name}: {value!r:.100} is no text or number") from None
+        raise ValueError(f"{name}: expected a string or a number, got {value!r:.100}") from None
 
 
 def path_of(*segments: str) -> str:
@@ -255,7 +255,7 @@ def failure_of(status: int, problem: Mapping[str, Any], retry_after_s: float | N
     """Return the exception for a problem and its status, which is no 2xx."""
     code = problem.get("code")
     if code == TOO_OLD:
-        problem = {**problem, "detail": "this node is of an older build, which cannot do this"}
+        problem = {**problem, "detail": "this node's version is too old for this request"}
     retryable = problem.get("retryable")
     failure = _failure_class(status, code if isinstance(code, str) else None, problem)
     request_id = problem.get("request_id")

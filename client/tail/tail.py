@@ -76,7 +76,9 @@ class Tail:
             if not is_worth_repeating(failure):
                 raise
             _log.warning(
-                "tail waits for the cluster",
+                "tail of stream %s failed, retrying: %s",
+                self._source.stream,
+                failure.detail,
                 extra={"stream": self._source.stream, "error": failure.detail},
             )
         return None
@@ -92,7 +94,7 @@ class Tail:
         if self._on_gap == "raise":
             raise Gap(start, end, facts=trimmed.facts) from trimmed
         _log.warning(
-            "removed records are skipped: offsets %d to %d of %s",
+            "skipping removed records: offsets %d to %d of stream %s",
             start,
             end - 1,
             self._source.stream,

@@ -111,7 +111,7 @@ class ClusterCaller:
         round_began = monotonic()
         while True:
             if attempts.remaining_s(monotonic()) <= 0:
-                late = ClusterUnreachable("the time was up before the request could be sent")
+                late = ClusterUnreachable("timed out before the request could be sent")
                 return final(refusal or late, attempts, told, writes=call.writes)
             node = (self._untried(call, tried) or self._untried(call, ()))[0]
             outcome = await self._attempt(call, node, attempts, decode)
@@ -163,7 +163,7 @@ class ClusterCaller:
             except NotSent as error:
                 self._endpoints.failed(node, monotonic())
                 tried.append(f"{node}: {error}")
-        raise ClusterUnreachable(f"no node is to be reached: {'; '.join(tried)}")
+        raise ClusterUnreachable(f"no node is reachable: {'; '.join(tried)}")
 
     async def next_page(self, subscription: Subscription) -> tuple[PageHead, bytes]:
         """Return the head and the batches of the page that comes next.
@@ -212,7 +212,7 @@ class ClusterCaller:
         known = self.session.cluster
         if known is not None and attempts.cluster not in (None, known):
             return SessionLost(
-                f"cluster {attempts.cluster}, which had to do it, is not there any more"
+                f"the request was meant for cluster {attempts.cluster}, which has been replaced"
             )
         try:
             answer = await self._ask_watched(call, node, attempts)
@@ -348,7 +348,7 @@ class ClusterCaller:
                 return None
             return cluster_from(wire.decode_body(answer.content_type, answer.body))
         except wire.MalformedAnswer as error:
-            _log.debug("not a cluster", extra={"node": node, "error": str(error)})
+            _log.debug("invalid cluster response", extra={"node": node, "error": str(error)})
             return None
         except (NotSent, NoAnswer) as error:
             raise ConnectionError(str(error)) from error

@@ -61,7 +61,7 @@ class Endpoints:
         texts = checked_items("urls", urls, str)
         given = [url for text in texts for url in text.split(",") if url.strip()]
         if not given:
-            raise ValueError("urls: at least one base URL of a node is needed")
+            raise ValueError("urls: expected the base URL of at least one node")
         wanted = [base_url(url, scheme) for url in given]
         self._endpoints = {url: _Endpoint(url, given=True, is_aside=False) for url in wanted}
         self._is_secret = all(url.startswith("https:") for url in wanted)
@@ -303,5 +303,5 @@ def base_url(url: str, scheme: str = "http") -> str:
     except ValueError:
         usable = False
     if not usable or parts.query or parts.fragment:
-        raise ValueError(f"not the base URL of a node: {url!r}; http://HOST:PORT is wanted")
+        raise ValueError(f"invalid base URL of a node: expected http://HOST:PORT, got {url!r}")
     return text

@@ -115,7 +115,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         began = monotonic()
         limit = self.frame_bytes_max
         if frames.append_size(head, batch) > limit:
-            detail = f"{len(batch)} bytes of records are more than a node takes at a time, {limit}"
+            detail = f"batch of {len(batch)} bytes exceeds the node's request size limit ({limit})"
             raise BatchTooLarge(detail, facts={"limit_bytes": limit})
         if self._writable is not None:
             await self._until_writable(timeout_s)
@@ -139,7 +139,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         while self._writable is not None:
             await asyncio.wait({self._writable}, timeout=max(0.0, deadline - monotonic()))
             if monotonic() >= deadline:
-                raise NotSent("the connection took nothing more in time")
+                raise NotSent("timed out waiting for the connection to accept data")
 
     def follow(
         self, node: str, stream: str, offset: int | None, after: int | None, stream_id: str | None
@@ -188,7 +188,7 @@ class FramedConnection(asyncio.BufferedProtocol):
     def _late(self, request_id: int, began: float, timeout_s: float) -> None:
         answer = self._waiting.get(request_id)
         if answer is not None and not answer.done():
-            answer.set_exception(NoAnswer(f"no answer within {timeout_s:.1f} s"))
+            answer.set_exception(NoAnswer(f"no response within {timeout_s:.1f} s"))
         self.abort_if_silent(began)
 
     # ---- asyncio's callbacks
@@ -213,7 +213,9 @@ class FramedConnection(asyncio.BufferedProtocol):
                 self._take(frame)
         except (MalformedFrame, msgspec.MsgspecError) as error:
             if not self.hello.done():
-                self.hello.set_exception(NoFrames(f"no frames: {error}", REFUSED_S))
+                self.hello.set_exception(
+                    NoFrames(f"framed protocol unavailable: {error}", REFUSED_S)
+                )
             self.abort()
 
     def _take(self, frame: frames.Frame) -> None:
@@ -240,10 +242,10 @@ class FramedConnection(asyncio.BufferedProtocol):
             detail = str(_problem_decoder.decode(payload).problem.get("detail"))
             if not self.hello.done():
                 self.hello.set_exception(NoFrames(detail, SILENT_S))
-            _log.debug("the node ends the framed connection", extra={"detail": detail})
+            _log.debug("the node is closing the framed connection", extra={"detail": detail})
             self.abort()
         else:
-            raise MalformedFrame(f"kind {kind} is not expected here")
+            raise MalformedFrame(f"unexpected frame kind {kind}")
 
     def _show_token(self) -> None:
         """Send the token; without one fall back to HTTP, whose refusal says what is wrong."""

@@ -155,7 +155,7 @@ class FramedPool:
             opening.add_done_callback(partial(self._end_opening, node))
         await asyncio.wait({opening}, timeout=timeout_s)
         if not opening.done() or opening.cancelled():
-            raise NotSent("no connection in time")
+            raise NotSent("connection timed out")
         try:
             return opening.result()
         finally:
@@ -187,7 +187,7 @@ class FramedPool:
             return None
         except TimeoutError as error:
             self._http_only_until[node] = monotonic() + SILENT_S
-            raise NotSent("no connection in time") from error
+            raise NotSent("connection timed out") from error
         except OSError as error:
             raise NotSent(reason_of(error)) from error
         finally:

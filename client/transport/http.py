@@ -188,7 +188,7 @@ class HttpConnection(asyncio.BufferedProtocol):
                 elif isinstance(event, h11.EndOfMessage):
                     return self._end(answer)
         except h11.RemoteProtocolError as error:
-            answer.set_exception(NoAnswer(f"no answer in HTTP: {error}"))
+            answer.set_exception(NoAnswer(f"invalid HTTP response: {error}"))
             self.abort()
 
     def _end(self, answer: asyncio.Future[tuple[h11.Response, bytes]]) -> None:
@@ -244,7 +244,7 @@ class HttpPool:
                 async with asyncio.timeout(deadline - monotonic()):
                     response, content = await connection.ask(request, body or b"")
             except TimeoutError as error:
-                raise NoAnswer(f"no answer within {timeout_s:.1f} s") from error
+                raise NoAnswer(f"no response within {timeout_s:.1f} s") from error
             except Lost:
                 if is_new or method != "GET":
                     raise
@@ -280,7 +280,7 @@ class HttpPool:
             async with asyncio.timeout(timeout_s):
                 connection = await connected(HttpConnection, place.host, place.port, trust)
         except TimeoutError as error:
-            raise NotSent("no connection in time") from error
+            raise NotSent("connection timed out") from error
         except OSError as error:
             raise NotSent(reason_of(error)) from error
         self._open.add(connection)
@@ -301,5 +301,5 @@ def _answer_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501
     if wire.NODE_HEADER not in headers and not may_be_done:
-        raise NotSent(f"no node is there: HTTP status {response.status_code}")
+        raise NotSent(f"response is not from a node: HTTP status {response.status_code}")
     return HttpAnswer(response.status_code, headers, body, node)

@@ -82,12 +82,12 @@ def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -
         return None
     other_leads = view.leader is not None and view.leader != waiting.node
     if other_leads and view.term > waiting.term > 0:
-        return f"{view.leader} leads now"
+        return f"{view.leader} is now the leader"
     if waiting.is_held and view.node == view.leader and waiting.node in view.unheard:
-        return "the leader does not hear it either"
+        return "the leader has lost contact with it too"
     silent_s = now - max(waiting.since, heard_at)
     patience_s = SILENT_S if other_leads or not waiting.writes else LEADER_SILENT_S
-    return f"not a word within {silent_s:.1f} s" if silent_s >= patience_s else None
+    return f"no response for {silent_s:.1f} s" if silent_s >= patience_s else None
 
 
 class LeaderWatch:
@@ -173,7 +173,7 @@ class LeaderWatch:
         try:
             info = await self._ask(node, timeout_s)
         except ConnectionError as error:
-            _log.debug("a node is silent", extra={"node": node, "error": str(error)})
+            _log.debug("node is not responding", extra={"node": node, "error": str(error)})
             self._endpoints.is_still_away(node, monotonic())
             return
         finally:

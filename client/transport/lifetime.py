@@ -21,7 +21,7 @@ class Lifetime:
             self._loop = loop
         elif self._loop is not loop:
             raise ClientUnusable(
-                "this client was used on another event loop, or in the process before a fork: "
+                "this client was used on another event loop, or before a fork: "
                 "each asyncio.run and each process needs a client of its own"
             )
         return loop

@@ -94,7 +94,7 @@ def unknown(failure: CuteError) -> OutcomeUnknown:
     if isinstance(failure, OutcomeUnknown):
         return failure
     return OutcomeUnknown(
-        f"an attempt was not answered and may have been carried out; then: {failure.detail}",
+        f"an attempt got no response and may have been applied; last error: {failure.detail}",
         facts={**failure.facts, "last_code": failure.code},
         request_id=failure.request_id,
         retryable=not isinstance(failure, ClientUnusable),
@@ -109,5 +109,5 @@ def final(
         return unknown(failure)
     if told and isinstance(failure, ClusterUnreachable | OutcomeUnknown):
         reasons = "; ".join(told.values())
-        return ClusterUnreachable(f"no node answered in time: {reasons}", facts={"tried": [*told]})
+        return ClusterUnreachable(f"no node responded in time: {reasons}", facts={"tried": [*told]})
     return failure

@@ -51,7 +51,7 @@ class Session:
         if self._warned_of != (self.cluster, cluster):
             self._warned_of = self.cluster, cluster
             _log.warning(
-                "two clusters answer: this client uses %s, and %s belongs to %s; see `cute doctor`",
+                "found two clusters: this client uses %s, but %s belongs to %s; see `cute doctor`",
                 self.cluster,
                 node,
                 cluster,
@@ -61,14 +61,15 @@ class Session:
         """Switch to the other cluster if only its nodes answered after `since`; tell if so."""
         if not self._heard_at < since <= self._other_at:
             return False
-        self.begin_anew(f"the nodes belong to cluster {self._other} now")
+        self.begin_anew(f"the nodes now belong to cluster {self._other}")
         self.cluster, self._heard_at = self._other, self._other_at
         return True
 
     def begin_anew(self, reason: str) -> None:
         """Forget the session token and the feature level, and log a warning."""
         _log.warning(
-            "this client's session is lost, and begins anew",
+            "client session lost, starting a new one: %s",
+            reason,
             extra={"reason": reason, "cluster": self.cluster, "index": self.index},
         )
         self.index = self.feature_level = 0

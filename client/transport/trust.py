@@ -18,7 +18,7 @@ def trust_in(ca: str | os.PathLike[str]) -> ssl.SSLContext:
     from ...common.plain_text import NoPlainText, plain_file  # most clients need none
 
     if not isinstance(ca, str | os.PathLike):
-        raise TypeError(f"ca: the path of a PEM file is wanted, not {type(ca).__name__}")
+        raise TypeError(f"ca: expected the path of a PEM file, got {type(ca).__name__}")
     try:
         named = os.path.expanduser(os.fspath(ca).rstrip("\r\n"))
         with plain_file(named) as path:
@@ -62,9 +62,9 @@ def system_trust() -> ssl.SSLContext:
 def reason_of(error: OSError) -> str:
     """Return the reason of a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"its certificate is not to be trusted: {error.verify_message}"
+        return f"certificate verification failed: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
-        return "it speaks no TLS: http:// is wanted, not https://"
+        return "the server does not use TLS: use http:// instead of https://"
     return str(error) or type(error).__name__
 
 

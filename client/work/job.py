@@ -31,6 +31,7 @@ class Job:
 
     __slots__ = (
         "_end",
+        "_stream",
         "attempt",
         "ends_at",
         "is_begun",
@@ -48,8 +49,10 @@ class Job:
         lease: int,
         ends_at: float,
         end: Callable[[Job, Said], None],
+        *,
+        stream: str = "",
     ) -> None:
-        """`end` is called with the job's outcome, on any thread."""
+        """`end` is called with the job's outcome, on any thread. `stream` is for log messages."""
         self.record = record
         self.attempt = attempt
         """Number of this attempt, from 1; it may count one in which a crashed worker never began.
@@ -64,6 +67,7 @@ class Job:
         """True once the cluster knows the job's outcome."""
         self.taken_at = monotonic()
         self._end = end
+        self._stream = stream
 
     def said(self, kind: str, delay_s: int = 0, error: str = "") -> Said:
         assert self.record.offset is not None
@@ -72,7 +76,7 @@ class Job:
     def __enter__(self) -> Self:
         """Begin the job. Raises LeaseLost if its lease has ended: another worker may have it."""
         if uptime_s() >= self.ends_at:
-            raise LeaseLost(f"the time for the job at offset {self.record.offset} is over")
+            raise LeaseLost(f"the lease of the job at offset {self.record.offset} has expired")
         self.is_begun = True
         return self
 
@@ -86,9 +90,18 @@ class Job:
             self._end(self, self.said("done"))
         elif isinstance(error, Exception):
             pause_s = min(2 ** min(self.attempt - 1, 16), LONGEST_PAUSE_S)
+            reason = _described(error)
             facts = {"offset": self.record.offset, "attempt": self.attempt}
-            _log.warning("a job failed", extra=facts, exc_info=error)
-            self._end(self, self.said("failed", pause_s, _described(error)))
+            _log.warning(
+                "job at offset %s of stream %s failed (attempt %d): %s",
+                self.record.offset,
+                self._stream,
+                self.attempt,
+                reason,
+                extra=facts,
+                exc_info=error,
+            )
+            self._end(self, self.said("failed", pause_s, reason))
             return True
         else:
             self._end(self, self.said("returned"))

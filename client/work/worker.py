@@ -127,7 +127,7 @@ class Worker:
         except CuteError as failure:
             if error is None:
                 raise
-            error.add_note(f"Besides, what was done last is not noted: {failure}")
+            error.add_note(f"Also failed to report the last jobs' outcomes: {failure}")
 
     def __aiter__(self) -> Self:
         return self
@@ -169,7 +169,7 @@ class Worker:
         if self.is_stopped:
             return None
         if self._running is None:
-            raise ClientUnusable("a worker works in its block: with log.work(…) as jobs")
+            raise ClientUnusable("use a worker as a context manager: with log.work(…) as jobs")
         if self._running.done():
             self._running.result()
         if self._gaps:
@@ -197,7 +197,7 @@ class Worker:
             with suppress(ValueError):  # it went with the last report
                 self._ended.remove(end)
                 raise ClientUnusable(
-                    f"the job at offset {said.offset} ended after its worker: it is done again"
+                    f"the job at offset {said.offset} outlived its worker: it will be redelivered"
                 )
 
     def _tell(self) -> None:
@@ -209,7 +209,7 @@ class Worker:
             except RuntimeError as error:
                 self._is_told = False
                 raise ClientUnusable(
-                    "the client is closed: its last jobs are done again"
+                    "the client is closed: its last jobs will be redelivered"
                 ) from error
 
     # ---- the event loop
@@ -286,7 +286,7 @@ class Worker:
                 failures += 1
                 continue
             jobs = [
-                Job(record, attempt, taken.lease, ends_at, self._end)
+                Job(record, attempt, taken.lease, ends_at, self._end, stream=self._stream)
                 for attempt, record in taken.jobs
             ]
             for job in jobs:
@@ -383,7 +383,13 @@ class Worker:
             if job.record.offset not in taken.lost:
                 job.ends_at = ends_at
         if taken.lost:
-            _log.warning("other workers got jobs of this one", extra={"offsets": taken.lost})
+            _log.warning(
+                "worker of group %s on stream %s lost jobs to other workers: offsets %s",
+                self._group,
+                self._stream,
+                taken.lost,
+                extra={"offsets": taken.lost},
+            )
         for removed in taken.removed:
             self._report_removed(removed)
         return taken
@@ -405,7 +411,13 @@ class Worker:
     async def _wait_or_raise(self, failure: CuteError, pause_s: float) -> None:
         if not failure.retryable:
             raise failure
-        _log.warning("a worker waits for the cluster", extra={"error": failure.detail})
+        _log.warning(
+            "worker request of group %s on stream %s failed, retrying: %s",
+            self._group,
+            self._stream,
+            failure.detail,
+            extra={"error": failure.detail},
+        )
         await asyncio.sleep(pause_s)
 
 

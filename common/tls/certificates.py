@@ -131,14 +131,16 @@ class Certificates:
             return
         if fault:
             self._warned_at = now
-            logger.error("others refuse the certificate of this node", extra={"reason": fault})
+            logger.error("this node's certificate will be refused", extra={"reason": fault})
             return
         for setting, end in self.current.ends.items():
             if end - now < WARNING_S:
                 self._warned_at = now
                 days = max(0, int((end - now) / DAY_S))
                 path = getattr(self._files, setting.removeprefix("tls_"))
-                logger.warning("a certificate ends soon", extra={"path": path, "days_left": days})
+                logger.warning(
+                    "a certificate expires soon", extra={"path": path, "days_left": days}
+                )
 
     def _contents(self) -> tuple[bytes, ...]:
         files = self._files
@@ -161,15 +163,15 @@ class Certificates:
         own, fault = self._tried(from_nodes, to_nodes, to_clients, to_http)
         if node_named_by(own) != self._node:
             raise BadCertificate(
-                f"tls_cert: {self._files.cert} is for {node_named_by(own) or 'no node'}, and this"
-                f" is {self._node}: its alternative names must have one URI {NODE_URI}{self._node}"
+                f"tls_cert: {self._files.cert} is for {node_named_by(own) or 'no node'}, but this"
+                f" is {self._node}: expected one subjectAltName URI {NODE_URI}{self._node}"
             )
         ends = {
             "tls_cert": _end_of(own),
             "tls_ca": max(_end_of(ca) for ca in to_http.get_ca_certs()),
         }
         if fault and ends["tls_ca"] <= time.time():
-            fault = f"tls_ca: {self._files.ca} has ended"
+            fault = f"tls_ca: {self._files.ca} has expired"
         return Contexts(to_clients, from_nodes, to_nodes, to_http, ends, fault)
 
     def _tried(
@@ -210,17 +212,19 @@ class Certificates:
         cert, key = self._files.cert, self._files.key
 
         def passphrase() -> str:
-            raise BadCertificate(f"tls_key: {key} has a passphrase, which nobody is there to type")
+            raise BadCertificate(
+                f"tls_key: {key} is protected by a passphrase, which is not supported"
+            )
 
         try:
             with plain_file(cert) as cert_file, plain_file(key) as key_file:
                 context.load_cert_chain(cert_file, key_file, passphrase)
         except ssl.SSLError as error:
             if error.reason == "KEY_VALUES_MISMATCH":
-                raise BadCertificate(f"tls_key: {key} is not the key of {cert}") from error
+                raise BadCertificate(f"tls_key: {key} does not match certificate {cert}") from error
             has_certificate = b"-----BEGIN CERTIFICATE-----" in _read("tls_cert", cert)
             setting, path = ("tls_key", key) if has_certificate else ("tls_cert", cert)
-            raise BadCertificate(f"{setting}: {path} has none in PEM format") from error
+            raise BadCertificate(f"{setting}: {path} is not in PEM format") from error
         return context
 
     def _trust(self, context: ssl.SSLContext) -> None:
@@ -231,7 +235,7 @@ class Certificates:
             told = f"tls_ca: {self._files.ca} has no certificate in PEM format"
             raise BadCertificate(told) from error
         if not context.get_ca_certs():
-            raise BadCertificate(f"tls_ca: {self._files.ca} has a certificate, but of no CA")
+            raise BadCertificate(f"tls_ca: {self._files.ca} contains no CA certificate")
 
 
 def node_named_by(certificate: Mapping[str, Any] | None) -> str | None:

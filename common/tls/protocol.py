@@ -65,7 +65,7 @@ class TlsProtocol(SSLProtocol):
         except ssl.SSLWantReadError:
             is_all = True  # a part of a message, or one for TLS itself
         except Exception as error:
-            self._fatal_error(error, "an error while something was received by TLS")
+            self._fatal_error(error, "error while receiving TLS data")
             return
         if not is_all or self._incoming.pending or self._outgoing.pending:
             self._do_read()

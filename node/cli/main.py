@@ -242,9 +242,9 @@ def _next_step(error: Exception) -> str | None:
     if not isinstance(error, ClusterUnreachable):
         return None
     reason = str(error)
-    if "certificate is not to be trusted" in reason:
+    if "certificate verification failed" in reason:
         return "--ca FILE, or CUTE_CA, names the CA of the nodes: ca.pem of `cute certs init`"
-    if "speaks no TLS" in reason:
+    if "does not use TLS" in reason:
         return "--server http://HOST:PORT asks without TLS"
     return "`cute up` starts a cluster here; --server HOST:PORT, or CUTE_SERVER, names another"
 

@@ -18,7 +18,7 @@ def test_one_text_is_one_element(given: Iterable[str]) -> None:
 
 @pytest.mark.parametrize("given", [None, b"n1", 5, [b"n1"], [None]])
 def test_what_is_no_text_is_refused(given: object) -> None:
-    with pytest.raises(TypeError, match=r"^without: a list of str is wanted, not "):
+    with pytest.raises(TypeError, match=r"^without: expected a list of str, got "):
         checked_items("without", given, str)
 
 

@@ -203,5 +203,5 @@ def test_what_is_no_batch_is_told(name: str) -> None:
 def test_a_bomb_is_told(codec: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_format, "BODY_BYTES_MAX", 10_000)
     _, bomb = pack(codec, bytes(1 << 20))
-    with pytest.raises(MalformedAnswer, match="not one whole frame"):
+    with pytest.raises(MalformedAnswer, match="not exactly one compressed frame"):
         records_in(forged(bomb, codec=codec), EVERYTHING)

@@ -70,7 +70,7 @@ asyncio.run(send())
 def test_what_lingers_is_sent(remote: ScriptedNode, script: str) -> None:
     ended = run_script(script, remote.url.replace("127.0.0.1", "localhost"))
     assert remote.values == [b"%d" % i for i in range(1000)], ended.stderr
-    assert "not known" not in ended.stderr
+    assert "not acknowledged" not in ended.stderr
 
 
 def test_what_cannot_be_sent_any_more_is_counted(remote: ScriptedNode) -> None:
@@ -81,13 +81,13 @@ async def send():
 asyncio.run(send())
 """
     ended = run_script(script, remote.url)
-    assert "sent to the stream s and not known to be in it: 1000 (" in ended.stderr
+    assert "sent to stream s but not acknowledged: 1000 (" in ended.stderr
 
 
 @pytest.mark.parametrize("script", LEFT.values(), ids=LEFT)
 def test_what_nobody_takes_is_counted(script: str) -> None:
     ended = run_script(script.replace('producer("s"', 'producer("s", timeout=0.5'), NOBODY)
-    assert "sent to the stream s and not known to be in it: 1000 (" in ended.stderr
+    assert "sent to stream s but not acknowledged: 1000 (" in ended.stderr
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has no fork")
@@ -171,7 +171,7 @@ def test_closing_a_client_whose_producer_gets_no_answer_says_how_many_records(
     with Client([NOBODY]) as log:
         futures = [log.producer("s").send("a") for _ in range(3)]
     assert all(isinstance(future.exception(0), CuteError) for future in futures)
-    assert "sent to the stream s and not known to be in it: 1 (" in caplog.text
+    assert "sent to stream s but not acknowledged: 1 (" in caplog.text
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has no fork")

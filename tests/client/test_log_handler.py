@@ -59,7 +59,7 @@ def test_nobody_waits_for_a_cluster_that_hangs_and_the_stream_tells_what_is_miss
         cute_cluster.pause(node)
     for number in range(1000):
         logger.info("%d", number)
-    assert "app are lost: too many wait" in capsys.readouterr().err
+    assert "for stream app: the send buffer is full" in capsys.readouterr().err
     cute_cluster.heal()
     handler._producer.flush()  # there is room again
     logger.info("again")
@@ -77,7 +77,7 @@ def test_a_stream_that_is_not_there_is_told_on_stderr_and_later_in_the_stream(
     logger.addHandler(handler)
     logger.info("lost")
     told = ""
-    while "app are lost: " not in told:
+    while "dropping log records for stream app: " not in told:
         told += capsys.readouterr().err
         time.sleep(0.01)
     log.create_stream("app")
@@ -87,7 +87,7 @@ def test_a_stream_that_is_not_there_is_told_on_stderr_and_later_in_the_stream(
     log.delete_stream("app")
     logger.info("lost")
     handler.close()
-    assert "app that are lost: 1" in capsys.readouterr().err
+    assert "dropped for stream app: 1" in capsys.readouterr().err
 
 
 def test_the_handler_of_a_signal_may_log_too(

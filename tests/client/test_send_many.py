@@ -124,7 +124,7 @@ async def test_a_refused_batch_in_the_middle_is_told_apart(node: ScriptedNode) -
         future = await producer.send_many([b"a", b"b", b"c", b"d", b"e"])
         await node.wait_for_appends(2)
         slow.set()
-        with pytest.raises(MixedOutcome, match="3 of 5 records are certainly in") as failed:
+        with pytest.raises(MixedOutcome, match="3 of 5 records are known to be written") as failed:
             await future
         after = await (await producer.send(b"f"))
     before, refused, behind = failed.value.parts

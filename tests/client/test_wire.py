@@ -125,7 +125,7 @@ def test_a_value_of_the_wrong_type_is_a_type_error(wrong: object) -> None:
 
 
 def test_a_record_does_not_take_a_second_key() -> None:
-    with pytest.raises(ValueError, match="its own key"):
+    with pytest.raises(ValueError, match="in the Record itself"):
         record_of(Record(b""), key=b"k")
 
 

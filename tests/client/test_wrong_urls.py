@@ -68,7 +68,7 @@ async def test_nobody_there(wrong: str, node: ScriptedNode) -> None:
 
 async def test_no_right_one_is_told_with_what_was_there_instead() -> None:
     async with something_else(404) as wrong, AsyncClient([wrong], timeout=3) as log:
-        with pytest.raises(ClusterUnreachable, match="no node is there: HTTP status 404"):
+        with pytest.raises(ClusterUnreachable, match="not from a node: HTTP status 404"):
             await log.produce("s", "a")
 
 
@@ -86,5 +86,5 @@ async def test_who_runs_out_of_time_between_two_attempts_hears_why(
 
     monkeypatch.setattr(Lifetime, "sleep", oversleep)
     async with something_else(404) as wrong, AsyncClient(wrong) as log:
-        with pytest.raises(ClusterUnreachable, match="no node is there: HTTP status 404"):
+        with pytest.raises(ClusterUnreachable, match="not from a node: HTTP status 404"):
             await log.produce("s", "a", timeout=3)

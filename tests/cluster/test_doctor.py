@@ -176,7 +176,7 @@ def test_nodes_that_do_not_hear_each_other_and_one_that_clients_cannot_reach() -
 def test_a_certificate_that_is_refused_leads_to_its_page() -> None:
     view = survey().views["http://n1"]
     nodes = [replace(each, connected=each.id != "n2") for each in view.nodes]
-    refused = {"http://n2": "its certificate is not to be trusted: certificate has expired"}
+    refused = {"http://n2": "certificate verification failed: certificate has expired"}
     (found,) = diagnose(Survey({"http://n1": replace(view, nodes=nodes)}, refused))
     assert (found.code, found.runbook) == ("node_down", "certificates")
     assert "its certificate is refused" in found.reason

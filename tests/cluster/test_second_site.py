@@ -94,7 +94,7 @@ async def test_two_clusters_are_named_and_a_fence_can_be_lifted(
 
             async def has_warned() -> bool:
                 await both.streams()
-                return "two clusters answer" in caplog.text
+                return "found two clusters" in caplog.text
 
             caplog.clear()
             with caplog.at_level(logging.WARNING):

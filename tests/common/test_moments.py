@@ -95,7 +95,7 @@ NO_TIMES = ("", "soon", "01/31/2026", "1769860800.5", "-10", "-6M", "25:00", "17
 
 @pytest.mark.parametrize("text", NO_TIMES)
 def test_what_is_no_time_is_refused(text) -> None:
-    with pytest.raises(ValueError, match=r"no time such|no unit|months|ms since"):
+    with pytest.raises(ValueError, match=r"not a valid time|no unit|months|ms since"):
         parse_moment(text, Local.ALL)
 
 
@@ -118,7 +118,7 @@ def test_moments_are_written_in_the_own_zone_and_read_back(in_berlin) -> None:
 
 
 def test_a_refusal_recommends_what_is_taken_without_a_zone_of_ones_own() -> None:
-    with pytest.raises(ValueError, match="no time such as") as refused:
+    with pytest.raises(ValueError, match="not a valid time: expected one such as") as refused:
         parse_moment("whenever")
     named = str(refused.value).partition("such as ")[2]
     for example in re.split(r" \(.*?\), | or ", named):

@@ -51,7 +51,7 @@ def test_other_bytes_stay(saved: bytes) -> None:
 @pytest.mark.parametrize(
     ("saved", "reason"),
     [
-        (zipped(TEXT.encode())[:-9], "ends too early"),
+        (zipped(TEXT.encode())[:-9], "is truncated"),
         (zipped(TEXT.encode())[:10] + b"\x07" * 50, "damaged"),
         (zipped(TEXT.encode()) + b"more", "damaged"),
         (TEXT.encode("utf-16")[:-1], "damaged"),

@@ -127,7 +127,7 @@ def test_a_duration_is_refused_for_its_reason(text, why) -> None:
 
 def test_a_span_has_a_unit_and_is_above_0() -> None:
     assert parse_span_ms("30 s") == 30_000
-    for text, why in (("30", "no unit"), ("0s", "above 0"), ("-5m", "above 0")):
+    for text, why in (("30", "no unit"), ("0s", "greater than 0"), ("-5m", "greater than 0")):
         with pytest.raises(ValueError, match=why):
             parse_span_ms(text)
 

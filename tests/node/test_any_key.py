@@ -94,7 +94,7 @@ async def test_older_nodes_have_it_found_by_the_client(
     monkeypatch.setattr(App, "_respond", older)
     await check_reads(log, key)
     if len(key) > 8_000:
-        with pytest.raises(Refused, match="older build"):
+        with pytest.raises(Refused, match="version is too old"):
             await log.search_page("orders", "by-key", eq=key)
 
 

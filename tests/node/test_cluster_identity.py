@@ -67,7 +67,7 @@ async def test_a_client_goes_on_with_another_cluster_and_says_so(orders, log, ca
     await found_another(orders)
     with caplog.at_level(logging.WARNING):
         assert await values(log) == [b"new"]
-    assert "session is lost" in caplog.text
+    assert "session lost" in caplog.text
     assert (await log.produce("orders", "more")).first_offset == 1
     assert await values(log) == [b"new", b"more"]
 

@@ -103,7 +103,7 @@ async def test_a_loop_is_stopped_between_two_records(log: AsyncClient) -> None:
 async def test_what_follows_from_a_record_is_appended_with_its_commit(log: AsyncClient) -> None:
     await log.create_stream("invoices")
     async with log.consume("orders", group="billing") as orders:
-        with pytest.raises(ValueError, match="no record is in hand"):
+        with pytest.raises(ValueError, match="no current record"):
             await orders.transact([TxAppend("invoices", b"?")])
         async for record in orders:
             assert record.value is not None

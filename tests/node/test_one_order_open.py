@@ -174,7 +174,7 @@ async def test_who_skips_a_gap_logs_it(log, caplog):
     ):
         async with aclosing(tail):
             assert (await anext(tail)).value == b"kept"
-    told = [each for each in caplog.records if "skipped" in each.message and "o-a" in each.message]
+    told = [each for each in caplog.records if "skipping" in each.message and "o-a" in each.message]
     assert [each.levelname for each in told] == ["WARNING"] * 3
 
 

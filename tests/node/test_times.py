@@ -61,7 +61,7 @@ async def test_seconds_are_told_from_ms(node, log, caplog) -> None:
     _tell_of_seconds.cache_clear()
     with caplog.at_level(logging.WARNING, "cute_logger"):
         await log.produce("old", b"", timestamp=now_s)
-    assert "are these ms" in caplog.text
+    assert "expected ms since the epoch" in caplog.text
     await node.call("POST", "/v1/streams/old/records", status=200, **sent)
     assert len(await log.read("old", timestamp=now_s)) == 2
 

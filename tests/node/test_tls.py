@@ -73,13 +73,13 @@ async def test_who_speaks_tls_where_nobody_does_is_told_so(start_node, folder) -
     plain = await start_node()
     url = plain.config.http_url.replace("http", "https")
     async with AsyncClient(url, ca=folder / "ca.pem") as log:
-        assert "speaks no TLS: http:// is wanted" in await why_unreachable(log)
+        assert "does not use TLS: use http://" in await why_unreachable(log)
 
 
 async def test_a_client_believes_no_certificate_of_another_ca(node, tmp_path) -> None:
     certified(tmp_path / "other", "n1")
     async with AsyncClient(node.config.http_url, ca=tmp_path / "other" / "ca.pem") as log:
-        assert "is not to be trusted" in await why_unreachable(log)
+        assert "certificate verification failed" in await why_unreachable(log)
 
 
 async def test_a_client_takes_a_ca_that_is_added_while_it_runs(node, folder, tmp_path) -> None:
@@ -149,7 +149,7 @@ async def test_a_certificate_without_its_key_is_a_trouble_while_it_lasts(
         node.context.certificates.look()
         assert caplog.messages.count("the old certificates stay in use") >= 2
         (reason,) = await findings()
-        assert "is not the key of" in reason
+        assert "does not match certificate" in reason
         (folder / "n1.pem").write_bytes(new)
         node.context.certificates.look()
         assert "over: the old certificates stay in use" in caplog.messages
@@ -169,7 +169,7 @@ def test_an_end_that_comes_near_is_warned_of(folder, caplog) -> None:
     found = Certificates(files_of(folder, "n1"), "n1", HOST)
     found.look()
     (record,) = caplog.records
-    assert record.getMessage() == "a certificate ends soon"
+    assert record.getMessage() == "a certificate expires soon"
     assert vars(record)["path"] == str(folder / "n1.pem")
     assert vars(record)["days_left"] in (19, 20)
 
@@ -244,11 +244,11 @@ def _change_ca(folder: Path) -> None:
 
 WRONG: dict[str, tuple[Callable[[Path], object], str]] = {
     "no file": (lambda at: (at / "n1-key.pem").unlink(), "tls_key: .*n1-key.pem cannot be read"),
-    "no certificate": (lambda at: _spoil(at, "n1.pem", b"x"), "tls_cert: .*n1.pem has none in PEM"),
-    "no key": (lambda at: _spoil(at, "n1-key.pem", b"x"), "tls_key: .*n1-key.pem has none in PEM"),
+    "no certificate": (lambda at: _spoil(at, "n1.pem", b"x"), "tls_cert: .*n1.pem is not in PEM"),
+    "no key": (lambda at: _spoil(at, "n1-key.pem", b"x"), "tls_key: .*n1-key.pem is not in PEM"),
     "no CA": (lambda at: _spoil(at, "ca.pem", b"x"), "tls_ca: .*ca.pem has no certificate"),
-    "another key": (_swap_keys, "tls_key: .*n1-key.pem is not the key of .*n1.pem"),
-    "another node": (_swap_both, "tls_cert: .*n1.pem is for n2, and this is n1"),
+    "another key": (_swap_keys, "tls_key: .*n1-key.pem does not match certificate .*n1.pem"),
+    "another node": (_swap_both, "tls_cert: .*n1.pem is for n2, but this is n1"),
     "another CA": (_change_ca, "tls_cert: .*n1.pem would be refused: "),
     "another host": (
         lambda at: certified(at, "n1", host="10.9.8.7"),

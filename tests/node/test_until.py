@@ -69,15 +69,19 @@ async def test_an_int_that_can_only_be_a_time_gets_a_word(
         assert offsets(await log.read("s", until=(FIRST_S + 120) * 1000)) == [0, 1]
         assert len(await log.read("s", until=FIRST_S)) == 5
     ms, seconds = caplog.messages
-    assert "is taken for a time in ms" in ms
-    assert "looks like seconds" in seconds
+    assert "is interpreted as a time in ms" in ms
+    assert "looks like Unix seconds" in seconds
 
 
 async def test_an_end_that_is_not_understood_is_named(log: AsyncClient) -> None:
-    for until, reason in ("3", "an offset is an int"), (1.5, "a time as"), ("soon", "is no time"):
+    for until, reason in (
+        ("3", "an offset as int or a time, got the string"),
+        (1.5, "a time as"),
+        ("soon", "is not a valid time"),
+    ):
         with pytest.raises((TypeError, ValueError), match=f"until: .*{reason}"):
             await log.read("s", until=until)
-    with pytest.raises(ValueError, match="exclude each other"):
+    with pytest.raises(ValueError, match="cannot be combined"):
         await log.read("s", 3, until="now", order="desc")
 
 

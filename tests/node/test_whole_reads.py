@@ -137,5 +137,5 @@ async def test_too_little_time_is_said(log: AsyncClient, monkeypatch: pytest.Mon
         await log.produce("orders", LARGE)
     clock = iter(range(0, 1000, 20))
     monkeypatch.setattr("cute_logger.client.api.reads.monotonic", lambda: next(clock))
-    with pytest.raises(Unavailable, match="1 records were found up to offset 1 when 30 s"):
+    with pytest.raises(Unavailable, match="after 30 s with 1 records found up to offset 1"):
         await log.read("orders")

@@ -220,7 +220,7 @@ async def test_what_keeps_jobs_from_coming_is_raised(log: AsyncClient) -> None:
     async with log.work("jobs", group="h") as jobs:
         with pytest.raises(LeaseLost):
             await anext(jobs)
-    with pytest.raises(ValueError, match="go together"):
+    with pytest.raises(ValueError, match="must be given together"):
         log.work("jobs", group="g", attempts=3)
 
 
@@ -289,7 +289,7 @@ async def test_a_job_that_ends_after_its_worker_says_that_it_is_done_again(
     def close_within() -> None:
         with Client([node.config.http_url]) as log, log.work("jobs", group="g") as jobs:
             job = next(jobs)
-            with pytest.raises(ClientUnusable, match="done again"), job:
+            with pytest.raises(ClientUnusable, match="will be redelivered"), job:
                 log.close()
 
     with pytest.raises(ClientUnusable):

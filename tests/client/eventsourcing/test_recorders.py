@@ -128,7 +128,7 @@ def test_what_cannot_be_stored_or_read_is_named(recorder: CuteApplicationRecorde
     with pytest.raises(ProgrammingError, match="10000 records"):
         recorder.insert_events(events("ann", range(10_001)))
     recorder.client.produce("bank-events", "typed by hand")
-    with pytest.raises(DataError, match="offset 0 is no event"):
+    with pytest.raises(DataError, match="offset 0 is not an event"):
         recorder.select_notifications(1, 1)
 
 

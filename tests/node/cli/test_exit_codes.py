@@ -58,7 +58,7 @@ async def test_a_doctor_that_finds_no_leader_is_2_and_says_what_to_read(node: Sc
 async def test_no_node_is_4() -> None:
     done = await cute("cluster", "status", "--server", "http://127.0.0.1:9")
     assert done.code == 4
-    assert done.stderr.startswith("cute: no node answered")
+    assert done.stderr.startswith("cute: no node responded")
 
 
 async def test_the_variable_names_the_cluster_too(node: ScriptedNode) -> None:

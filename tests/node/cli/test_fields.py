@@ -41,8 +41,8 @@ def test_fields_become_key_and_time(
         (b"[1]", "is no JSON object"),
         (b'{"ID": 1}', "unknown field 'id': the nearest known one is 'ID'"),
         (b'{"id": 1}', "unknown field 'at'"),
-        (b'{"id": 1, "at": null}', "is no time"),
-        (b'{"id": 1, "at": "01/02/2026"}', "is no time"),
+        (b'{"id": 1, "at": null}', "is not a valid time"),
+        (b'{"id": 1, "at": "01/02/2026"}', "is not a valid time"),
         (b'{"id": 1, "at": 20260131}', "early 1970"),
         (b'{"id": "\xff", "at": "now"}', "line 3"),
     ],
@@ -61,7 +61,10 @@ async def test_the_hint_of_import_leads_to_key_and_time(url: str) -> None:
         command = ("produce", "s", *FIELDS, "--server", url)
         late = saved + b"c8;2026-01-31T12:00Z\r\n" * 20_000 + b"c9;soon\r\n"
         refused = await cute_here(*command, "--rows", stdin=late)
-        assert (refused.code, "row 20002: 'soon' is no time" in refused.stderr) == (1, True)
+        assert (refused.code, "row 20002: 'soon' is not a valid time" in refused.stderr) == (
+            1,
+            True,
+        )
         done = await cute(*command, "--rows", stdin=saved, TZ="CET-1")
         assert "2026-01-31 13:00 is 2026-01-31 13:00:00+01:00" in done.stderr
         line = b'{"id": 8, "at": %d}' % NOON

@@ -110,7 +110,7 @@ def test_a_record_with_a_mistake_is_no_other_form(line: bytes) -> None:
         (b'{"value": "v",}', "a mistake at character 15"),
         (b'{"value": "v", "headers": [1]}', "headers are an object"),
         (b'{"value_b64": "a"}', "no good base64"),
-        (b'{"value": "v", "headers": {"n": 1}}', "headers: names and values are str"),
+        (b'{"value": "v", "headers": {"n": 1}}', "headers: expected str names and values"),
         (b'{"value": "v", "timestamp": "2026-01-31 12:00"}', "has no time zone"),
         (b'{"value": "\\ud800"}', "half a character"),
         (b"[" * 100_000, "neither UTF-8 nor JSON"),
