@@ -30,44 +30,44 @@ COLUMNS = (
 )
 @click.option(
     "--value-bytes", "sizes", type=size_type(8, 1_000_000), multiple=True, default=(1000,),
-    show_default=True, help="Size of a value; may be given several times.",
+    show_default=True, help="Value size; repeatable.",
 )  # fmt: skip
 @click.option(
     "--producers",
     type=click.IntRange(1, 1000),
     default=1,
     show_default=True,
-    help="How many append at a time.",
+    help="Number of concurrent producers.",
 )
 @click.option(
     "--readers",
     type=click.IntRange(1, 1000),
     default=10,
     show_default=True,
-    help="How many read at a time.",
+    help="Number of concurrent readers.",
 )
 @click.option(
     "--streams", type=click.IntRange(1, 1000), default=1, show_default=True,
-    help="Each has at least one producer and one reader.",
+    help="Number of streams; each has at least one producer and one reader.",
 )  # fmt: skip
 @click.option(
     "--processes", type=click.IntRange(1, 64), default=1, show_default=True,
-    help="Spread the producers, or readers, over so many processes.",
+    help="Spread the producers, or readers, over this many processes.",
 )  # fmt: skip
 @click.option(
     "--rate", type=click.FloatRange(0.1, 1e6), default=500.0, show_default=True,
-    help="Records per second of fixed-rate and tail, all producers together.",
+    help="Total records per second for fixed-rate and tail.",
 )  # fmt: skip
 @click.option(
     "--seconds",
     type=seconds_type(0.1, 3600),
     default=5.0,
     show_default=True,
-    help="How long each case takes; catch-up reads to the end.",
+    help="Duration of each case; catch-up reads to the end.",
 )
 @click.option(
     "--records", type=click.IntRange(0), default=0,
-    help="What catch-up reads of each stream.  [default: 128 MiB, 500,000 at most]",
+    help="Records per stream for catch-up.  [default: 128 MiB, 500,000 at most]",
 )  # fmt: skip
 @click.option(
     "--linger-ms",
@@ -81,14 +81,14 @@ COLUMNS = (
     type=size_type(1),
     default=BATCH_BYTES,
     show_default=True,
-    help="A batch that has so many is sent at once.",
+    help="Send a batch as soon as it reaches this size.",
 )
 @click.option(
     "--in-flight",
     type=click.IntRange(1),
     default=5,
     show_default=True,
-    help="Batches of a producer under way.",
+    help="Maximum batches in flight per producer.",
 )
 @server_option
 @json_option
@@ -100,18 +100,19 @@ async def bench(
     as_json: bool,
     **settings: float,
 ) -> int:
-    """Measure a cluster under load: all CASES, or those that are named.
+    """Benchmark a cluster with the named CASES, or with all of them.
 
     \b
     one-in-flight  each producer waits for the acknowledgement, then appends again
-    pipelined      producers batch and send as fast as they may
-    fixed-rate     appends at fixed times; latency counts from when each was due
+    pipelined      producers batch and send as fast as they can
+    fixed-rate     appends on a schedule; latency counts from the scheduled time
     catch-up       readers read a stream from beginning to end
-    tail           readers follow; latency from when an append was due to when it was read
+    tail           readers follow; latency from an append's scheduled time to its read
 
-    An acknowledgement means: on disk on a majority. Values are random bytes. The command works on
-    streams of its own, named bench-…, and removes them; until then they need room on the nodes'
-    disks. Client µs is the CPU time of the load itself per record. Exits 1 if anything failed.
+    An acknowledged record is on disk on a majority. Values are random bytes. The command creates
+    its own streams, named bench-…, and deletes them afterwards; until then they use disk space on
+    the nodes. Client µs is the load generator's CPU time per record. Exit status 1 if anything
+    failed.
     """
     cases = [_case(Kind(kind), size, settings) for kind in kinds or Kind for size in sizes]
     async with connected(server) as client:

@@ -45,7 +45,7 @@ FINE, ATTENTION, DOWN = 0, 1, 2
 
 @click.group(epilog="Example: cute cluster status")
 def cluster() -> None:
-    """Members, leader and progress; membership; leadership."""
+    """Show the cluster's status; manage its members and leadership."""
 
 
 @cluster.command(epilog="Example: cute cluster status --json")
@@ -53,9 +53,9 @@ def cluster() -> None:
 @json_option
 @on_loop
 async def status(server: str | None, as_json: bool) -> None:
-    """Show all nodes as the node asked sees them.
+    """Show all nodes, as seen by the node that is queried.
 
-    If the addresses lead to two clusters, this says so, and shows the one that has replaced the
+    If the addresses lead to two clusters, prints a warning and shows the one that replaced the
     other.
     """
     async with reaching(ClusterCalls, server) as client:
@@ -90,7 +90,7 @@ async def _view_at(url: str) -> ClusterInfo | None:
 
 
 _without_option = click.option(
-    "--without", metavar="ID", multiple=True, required=True, help="A lost node; may be repeated."
+    "--without", metavar="ID", multiple=True, required=True, help="A lost node; repeatable."
 )
 
 
@@ -135,7 +135,7 @@ async def found(without: tuple[str, ...], server: str | None, as_json: bool) -> 
 @json_option
 @on_loop
 async def transfer(node: str | None, server: str | None, as_json: bool) -> None:
-    """Hand leadership to NODE, or to whichever follower is best."""
+    """Transfer leadership to NODE, or to the best follower."""
     async with reaching(ClusterCalls, server) as client:
         leader = await client.transfer_leadership(node)
     print_result({"leader": leader}, f"{leader} leads", as_json=as_json)
@@ -147,15 +147,15 @@ async def transfer(node: str | None, server: str | None, as_json: bool) -> None:
 @click.option(
     "--role",
     type=click.Choice(["voter", "learner"], case_sensitive=False),
-    help="A learner gets everything and never votes. Without it a member keeps its role, and a new"
-    " one is a voter.",
+    help="A learner replicates all data but never votes. Default: voter for a new member, else its"
+    " current role.",
 )
 @click.option(
     "--timeout",
     metavar="SECONDS",
     type=seconds_type(0.1),
     default=60.0,
-    help="How long to wait until it has caught up.",
+    help="How long to wait for the node to catch up.",
 )
 @server_option
 @json_option
@@ -163,9 +163,9 @@ async def transfer(node: str | None, server: str | None, as_json: bool) -> None:
 async def add(
     node: str, raft: str, role: str | None, timeout: float, server: str | None, as_json: bool
 ) -> None:
-    """Add NODE, which listens for the others at HOST:PORT; or move, promote or demote it.
+    """Add NODE, whose Raft address is HOST:PORT; or move, promote or demote it.
 
-    Start it first, with --join. A voter counts once it has caught up.
+    Start the node first, with --join. A voter counts towards the majority once it has caught up.
     """
     async with reaching(ClusterCalls, server) as client:
         member = await client.add_member(node, raft, role, timeout=timeout)
@@ -178,7 +178,7 @@ async def add(
 @json_option
 @on_loop
 async def remove(node: str, server: str | None, as_json: bool) -> None:
-    """Take NODE out of the cluster; then it can be stopped."""
+    """Remove NODE from the cluster; it can then be stopped."""
     async with reaching(ClusterCalls, server) as client:
         await client.remove_member(node)
     print_result({"id": node}, f"{node} is removed", as_json=as_json)
@@ -190,10 +190,9 @@ async def remove(node: str, server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def can_stop(node: str, server: str | None, as_json: bool) -> int:
-    """Say whether NODE may be stopped now, and appends go on.
+    """Check whether NODE can be stopped now without interrupting appends.
 
-    Exits with 0 if it may, with 1 if not, and with 2 if nobody leads: then nothing is appended
-    anyway.
+    Exit status: 0 if it can, 1 if not, 2 if there is no leader (appends have already stopped).
     """
     try:
         async with reaching(ClusterCalls, server) as client:
@@ -227,7 +226,7 @@ async def _ask_about(client: ClusterCalls, node: str) -> Answer:
 @json_option
 @on_loop
 async def drain(node: str, server: str | None, as_json: bool) -> None:
-    """Have NODE leave leading to others, also after restarts; until `undrain`."""
+    """Keep leadership away from NODE, even across restarts, until `undrain`."""
     async with reaching(ClusterCalls, server) as client:
         leader = await client.drain(node)
     _print_drained(node, leader, as_json, is_drained=True)
@@ -239,7 +238,7 @@ async def drain(node: str, server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def undrain(node: str, server: str | None, as_json: bool) -> None:
-    """Let NODE lead again, when its turn comes."""
+    """Allow NODE to become leader again."""
     async with reaching(ClusterCalls, server) as client:
         leader = await client.undrain(node)
     _print_drained(node, leader, as_json, is_drained=False)

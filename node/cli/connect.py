@@ -27,7 +27,7 @@ FIRST_CONTACT_S = 5.0
 
 COMPLETION_S = 1.0
 
-SKIP_GAPS_HINT = "--skip-gaps goes on with the records that are kept"
+SKIP_GAPS_HINT = "use --skip-gaps to continue with the remaining records"
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -39,7 +39,7 @@ def server_option(command: Callable[P, T]) -> Callable[P, T]:
     return click.option(
         "--server",
         metavar="URL[,URL…]",
-        help="Nodes to ask. Else CUTE_SERVER, else what `cute up` starts.",
+        help="Nodes to connect to. Default: CUTE_SERVER, or the nodes of `cute up`.",
     )(token_option(ca_option(command)))
 
 
@@ -60,7 +60,7 @@ def token_option(command: Callable[P, T]) -> Callable[P, T]:
         metavar="FILE",
         expose_value=False,
         callback=remember,
-        help="Has the token that says who asks. Else CUTE_TOKEN.",
+        help="File containing the access token. Default: the token in CUTE_TOKEN.",
     )(command)
 
 
@@ -78,7 +78,7 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
         metavar="FILE",
         expose_value=False,
         callback=remember,
-        help="The CA of nodes that speak TLS, as PEM. Also CUTE_CA.",
+        help="CA certificate (PEM) for verifying TLS nodes. Default: CUTE_CA.",
     )(command)
 
 
@@ -104,7 +104,7 @@ stream_argument = click.argument("stream", shell_complete=stream_names)
 
 def json_option(command: Callable[P, T]) -> Callable[P, T]:
     """Add `--json` to a command."""
-    return click.option("as_json", "--json", is_flag=True, help="Print JSON for programs.")(command)
+    return click.option("as_json", "--json", is_flag=True, help="Print JSON.")(command)
 
 
 def on_loop(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
@@ -163,11 +163,11 @@ def _instead_of_pattern(error: Exception) -> str | None:
     if not (is_pattern(given) and str(error).startswith(f"stream: {given!r}")):
         return None
     pattern, key = shlex.quote(given), shlex.quote(context.params.get("key") or "KEY")
-    by_key = f"`cute read {pattern} --key {key}` finds a key in many, and `-n 1` only its newest"
+    by_key = f"`cute read {pattern} --key {key}` searches them all; add `-n 1` for the newest"
     instead = {
         "get": by_key,
         "search": by_key,
-        "commit": f"a group's position in the one order of many is {shlex.quote(f'@{given}')}",
+        "commit": f"a group's position in the global order is named {shlex.quote(f'@{given}')}",
     }.get(context.command.name or "", f"`cute stream ls {pattern}` lists those that match")
     return f"{pattern} is a pattern, and this command takes one stream: {instead}"
 

@@ -34,7 +34,7 @@ class GroupClient(GroupCalls, JobCalls):
 
 @click.group(epilog="Example: cute group ls")
 def group() -> None:
-    """List and show consumer groups, commit offsets, send dead letters again, remove groups."""
+    """List, show and remove consumer groups; commit offsets; resend dead letters."""
 
 
 @group.command(epilog="Example: cute group ls --json")
@@ -68,12 +68,12 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 
 @group.command(epilog="Example: cute group show mailers")
 @click.argument("name")
-@click.option("--max", "count", type=click.IntRange(min=1), help="At most so many of each stream.")
+@click.option("--max", "count", type=click.IntRange(min=1), help="Maximum jobs per stream.")
 @server_option
 @json_option
 @on_loop
 async def show(name: str, count: int | None, server: str | None, as_json: bool) -> None:
-    """Show what workers of the group NAME have under way: records that are not done."""
+    """Show the unfinished jobs of the workers of the group NAME."""
     async with reaching(GroupClient, server) as client:
         streams = (await client.group(name)).streams
         found = {each.stream: await client.jobs(each.stream, name, limit=count) for each in streams}
@@ -101,10 +101,10 @@ async def show(name: str, count: int | None, server: str | None, as_json: bool) 
 @json_option
 @on_loop
 async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_json: bool) -> None:
-    """Send dead letters again: those at OFFSETS of STREAM, or all that it keeps.
+    """Resend the dead letters at OFFSETS of STREAM, or all of its dead letters.
 
-    Their records go to the end of the streams that they came from. The letters stay; one that was
-    sent again before is not sent twice.
+    Each record is appended to the stream it came from. The dead letters remain; one that was
+    already resent is not sent twice.
     """
     async with connected(server) as client:
         if not offsets:
@@ -143,7 +143,7 @@ class PositionLast(click.Command):
 @click.argument("name")
 @stream_argument
 @click.argument("position", metavar="OFFSET|TIME", type=PositionType())
-@click.option("--lease", type=click.IntRange(min=0), help="The number of a lease that is held.")
+@click.option("--lease", type=click.IntRange(min=0), help="Number of the currently held lease.")
 @server_option
 @json_option
 @on_loop
@@ -155,10 +155,10 @@ async def commit(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """Set where the group NAME goes on in STREAM; back, too, while nobody holds the lease.
+    """Set the position of the group NAME in STREAM. It can move back if no one holds the lease.
 
-    That is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest or
-    latest. In the one order, '@orders-*', a number is the Raft index up to which all is done.
+    The position is an offset, -10 for the last ten records, a time such as 09:00 or -10m, earliest
+    or latest. In the global order, such as '@orders-*', a number is the last processed Raft index.
     """
     async with connected(server) as client:
         offset = await _offset_of(client, stream, position)
@@ -178,20 +178,18 @@ async def commit(
     "--idle",
     metavar="TIME",
     callback=span_ms,
-    help="Only groups that committed nothing for so long and have no consumer: 30d.",
+    help="Only groups with no consumer and no commit for this long, such as 30d.",
 )
-@click.option(
-    "is_sure", "--yes", "-y", is_flag=True, help="Do not ask first, as it does at a terminal."
-)
+@click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 @server_option
 @json_option
 @on_loop
 async def rm(
     name: str, idle_ms: int | None, is_sure: bool, server: str | None, as_json: bool
 ) -> int:
-    """Remove the group NAME with its committed offsets.
+    """Remove the group NAME and its committed offsets.
 
-    In quotes NAME may be a pattern: 'console-*' are all groups that begin so.
+    NAME can be a quoted pattern: 'console-*' matches all groups with that prefix.
     """
     async with reaching(GroupClient, server) as client:
         if idle_ms is not None or any(each in name for each in "*?["):
@@ -217,7 +215,7 @@ async def _remove(
             try:
                 await client.delete_group(name)
             except LeaseLost as error:
-                print(f"cute: {name} stays: {error.detail}", file=sys.stderr)
+                print(f"cute: {name} was not deleted: {error.detail}", file=sys.stderr)
                 kept.append(name)
             except UnknownGroup:
                 pass  # somebody else has removed it

@@ -31,14 +31,16 @@ def index() -> None:
     show_default=True,
     help="btree: equality, ranges, prefixes; bloom: equality, small, skips segments.",
 )
-@click.option("--replace", is_flag=True, help="Build an index of that name on something else anew.")
+@click.option(
+    "--replace", is_flag=True, help="Replace an index of this name if its definition differs."
+)
 @server_option
 @json_option
 @on_loop
 async def create(
     stream: str, name: str, on: str, kind: str, replace: bool, server: str | None, as_json: bool
 ) -> None:
-    """Give STREAM the index NAME.
+    """Create the index NAME on STREAM.
 
     'header:tags[]' and 'value:/tags/*' index every element of a JSON array.
     """
@@ -53,7 +55,7 @@ async def create(
 @json_option
 @on_loop
 async def ls(stream: str, server: str | None, as_json: bool) -> None:
-    """List the indexes of STREAM, with how much of it they cover on the node asked."""
+    """List the indexes of STREAM and their coverage on the node that is queried."""
     async with reaching(IndexCalls, server) as client:
         found = await client.indexes(stream)
     if as_json:

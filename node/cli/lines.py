@@ -33,7 +33,7 @@ def opened(file: str) -> Iterator[int]:
     try:
         yield descriptor
     except NoPlainText as error:
-        instead = f". This reads it:\n  {retyped(file, [error.program])}" if error.program else ""
+        instead = f". To read it:\n  {retyped(file, [error.program])}" if error.program else ""
         name = "the input" if file == "-" else file
         raise click.ClickException(f"{name} cannot be read: {error}{instead}") from error
     finally:
@@ -70,8 +70,8 @@ async def lines_of(
         rest.append(tail)
         rest_bytes += len(tail)
         if rest_bytes > bytes_max:
-            told = f"line {count + 1} is longer than {bytes_max} bytes"
-            raise click.ClickException(f"{told}; --rows takes an array of JSON apart")
+            told = f"line {count + 1} exceeds {bytes_max} bytes"
+            raise click.ClickException(f"{told}; use --rows to split a JSON array")
     if last := b"".join(rest):
         yield [last]
 
@@ -141,4 +141,4 @@ def tell_file(count: int) -> None:
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             path = os.readlink(f"/proc/self/fd/{sys.stdout.fileno()}")
-            click.echo(f"{count} records are in {path}", err=True)
+            click.echo(f"{count} records written to {path}", err=True)

@@ -70,7 +70,7 @@ class NodeProcess:
     async def ended(self) -> str:
         """Wait until the process has ended, and return how, in words."""
         code = await self.process.wait()
-        how = f"was killed by signal {-code}" if code < 0 else f"ended with exit code {code}"
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return f"{self.place.id} (pid {self.process.pid}) {how}"
 
 
@@ -86,7 +86,7 @@ def check_ports(places: Sequence[NodePlace]) -> None:
                 except OSError as error:
                     raise click.ClickException(
                         f"port {port} ({kind} of {place.id}) cannot be used: {error.strerror}; "
-                        f"choose others with --{kind}-port, or none: then free ones are found"
+                        f"choose another with --{kind}-port, or omit it to use free ports"
                     ) from error
 
 

@@ -36,7 +36,7 @@ _folder_argument = click.argument(
 
 @click.group(epilog="Example: cute log verify cute-data/n1/data")
 def log() -> None:
-    """Look into the data folder of a stopped node; nothing is changed."""
+    """Inspect the data folder of a stopped node, without changing it."""
 
 
 @log.command(
@@ -45,7 +45,9 @@ def log() -> None:
 )
 @_folder_argument
 @click.option("--wal", is_flag=True, help="Only the write-ahead log's frames.")
-@click.option("streams", "--stream", metavar="NAME", multiple=True, help="Only its batches.")
+@click.option(
+    "streams", "--stream", metavar="NAME", multiple=True, help="Only this stream's batches."
+)
 @click.option("--checkpoint", is_flag=True, help="Only the checkpoint's sections.")
 @click.option(
     "start",
@@ -65,14 +67,14 @@ def dump(
     end: int | None,
     as_json: bool,
 ) -> None:
-    """Print what the files of the stopped node in DIR hold.
+    """Print the contents of the stopped node's files in DIR.
 
-    Frames, batches and sections, in the order of the files; with --json one object per line. Exit
-    status 1 if anything was damaged.
+    Lists frames, batches and sections in file order; with --json, one object per line. Exit status
+    1 if anything is damaged.
     """
     selection = Selection(wal, checkpoint, streams, start, end)
     if selection.is_range and wal == bool(streams):
-        raise click.UsageError("--from and --to go with either --wal or --stream")
+        raise click.UsageError("--from and --to require either --wal or --stream")
     is_damaged = False
     with _opened(path) as folder:
         try:
@@ -89,11 +91,14 @@ def dump(
 @log.command(epilog="Example: cute log export cute-data/n1/data --stream orders > orders.jsonl")
 @_folder_argument
 @click.option("--stream", metavar="NAME", required=True, help="The stream to print.")
-@click.option("--unshared", is_flag=True, help="Of a fenced node: only what the new cluster lacks.")
+@click.option(
+    "--unshared", is_flag=True, help="On a fenced node: only records the new cluster lacks."
+)
 def export(path: str, stream: str, unshared: bool) -> None:
-    """Print the records of a stream in the folder of the stopped node in DIR as lines of JSON.
+    """Print a stream from the stopped node's data folder DIR as JSON Lines.
 
-    `cute import` takes them. Also the last ones are there that perhaps no other node had.
+    `cute import` accepts the output. It includes the last records, which may exist on no other
+    node.
     """
     with _opened(path) as folder:
         exported = 0
@@ -114,10 +119,10 @@ def export(path: str, stream: str, unshared: bool) -> None:
 @_folder_argument
 @json_option
 def verify(path: str, as_json: bool) -> None:
-    """Check everything that has a checksum in the files of the stopped node in DIR.
+    """Verify all checksums in the stopped node's files in DIR.
 
-    Exit status 1 if anything was damaged. What a crash leaves behind, such as a torn end of the
-    write-ahead log, is told, but it is no damage.
+    Exit status 1 if anything is damaged. The normal effects of a crash, such as a torn write at the
+    end of the write-ahead log, are reported but do not count as damage.
     """
     started = time.monotonic()
     damages: list[Finding] = []

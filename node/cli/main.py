@@ -31,37 +31,37 @@ class Command(NamedTuple):
 
 
 COMMANDS = {
-    "backup": Command(".backup.backup_command:backup", "Safety copies: create, verify, restore."),
-    "bench": Command(".bench_command:bench", "Measure a cluster under load."),
-    "certs": Command(".certs.command:certs", "Make certificates that nodes speak TLS with."),
-    "cluster": Command(".cluster_command:cluster", "Members, leader, progress; leadership."),
+    "backup": Command(".backup.backup_command:backup", "Create, verify and restore backups."),
+    "bench": Command(".bench_command:bench", "Benchmark a cluster."),
+    "certs": Command(".certs.command:certs", "Create TLS certificates for nodes."),
+    "cluster": Command(".cluster_command:cluster", "Show status; manage members and leadership."),
     "doctor": Command(
-        ".health.doctor_command:doctor", "Is the cluster well, and if not, what is wrong?"
+        ".health.doctor_command:doctor", "Check the cluster's health and list problems."
     ),
-    "drill": Command("...testing.drill.command:drill", "Do clients survive when nodes fail?"),
-    "export": Command(".transfer.lines_command:export", "Print a stream as lines of JSON."),
+    "drill": Command("...testing.drill.command:drill", "Test clients against node failures."),
+    "export": Command(".transfer.lines_command:export", "Print a stream as JSON Lines."),
     "get": Command(".search.command:get", "Print the newest record of a key."),
     "group": Command(".group_command:group", "Consumer groups: offsets, lag, leases."),
-    "import": Command(".transfer.lines_command:import_", "Append what `cute export` printed."),
+    "import": Command(".transfer.lines_command:import_", "Import the output of `cute export`."),
     "index": Command(".index_command:index", "Secondary indexes: create, list, remove."),
-    "log": Command(".log_command:log", "Look into a stopped node's files; verify them."),
+    "log": Command(".log_command:log", "Inspect and verify a stopped node's files."),
     "node": Command(".node_command:node", "Run one node in the foreground."),
     "produce": Command(".produce_command:produce", "Append records, one per line."),
-    "read": Command(".read_command:read", "Print records and stop."),
+    "read": Command(".read_command:read", "Print records and exit."),
     "recover": Command(
-        ".recover_command:recover", "After a majority is lost for ever: compare, begin anew."
+        ".recover_command:recover", "Recover from the permanent loss of a majority."
     ),
-    "search": Command(".search.command:search", "Print the records that an index finds."),
-    "sim": Command("...testing.sim.command:sim", "Simulate clusters under faults, seed by seed."),
+    "search": Command(".search.command:search", "Search records by secondary index."),
+    "sim": Command("...testing.sim.command:sim", "Run deterministic fault simulations."),
     "stream": Command(
         ".streams_command:stream", "Create, list, show, alter, trim and remove streams."
     ),
     "support-bundle": Command(
-        ".health.support_bundle:support_bundle", "Logs, status and settings in one file."
+        ".health.support_bundle:support_bundle", "Collect logs, status and settings in one file."
     ),
-    "tail": Command(".read_command:tail", "Print records as they arrive, for ever."),
-    "token": Command(".token_command:token", "Who may do what: create, list, revoke tokens."),
-    "up": Command(".up_command:up", "Run a local cluster of real nodes."),
+    "tail": Command(".read_command:tail", "Print records as they arrive."),
+    "token": Command(".token_command:token", "Create, list and revoke access tokens."),
+    "up": Command(".up_command:up", "Run a local cluster."),
 }
 
 
@@ -165,13 +165,13 @@ class LazyGroup(click.Group):
 @click.group(
     cls=LazyGroup,
     context_settings={"help_option_names": ["-h", "--help"]},
-    epilog="Example: cute up, and in another terminal: cute stream create orders\n\nOther names: "
+    epilog="Example: cute up, and in another terminal: cute stream create orders\n\nAliases: "
     + ", ".join(f"{name} ({meant})" for name, meant in OTHER_NAMES.items()),
 )
 @click.option(
     "--server",
     metavar="URL[,URL…]",
-    help="Nodes to ask; one that can be reached is enough. Also CUTE_SERVER.",
+    help="Nodes to connect to; one reachable node is enough. Default: CUTE_SERVER.",
 )
 @token_option
 @ca_option
@@ -236,17 +236,17 @@ def _next_step(error: Exception) -> str | None:
     if SKIP_GAPS_HINT in getattr(error, "__notes__", ()):
         return SKIP_GAPS_HINT
     if isinstance(error, Unauthenticated):
-        return "--token-file FILE, or CUTE_TOKEN, has the token"
+        return "pass a token with --token-file FILE or CUTE_TOKEN"
     if isinstance(error, UnknownStream) and error.replaced_by is None and "stream" in error.facts:
-        return f"`cute stream create {error.facts['stream']}` makes it, `cute stream ls` lists all"
+        return f"`cute stream create {error.facts['stream']}` creates it; see also `cute stream ls`"
     if not isinstance(error, ClusterUnreachable):
         return None
     reason = str(error)
     if "certificate verification failed" in reason:
-        return "--ca FILE, or CUTE_CA, names the CA of the nodes: ca.pem of `cute certs init`"
+        return "pass the nodes' CA with --ca FILE or CUTE_CA: ca.pem from `cute certs init`"
     if "does not use TLS" in reason:
-        return "--server http://HOST:PORT asks without TLS"
-    return "`cute up` starts a cluster here; --server HOST:PORT, or CUTE_SERVER, names another"
+        return "use --server http://HOST:PORT to connect without TLS"
+    return "`cute up` starts a local cluster; for another, use --server HOST:PORT or CUTE_SERVER"
 
 
 def _exit_code_of(error: Exception) -> int | None:

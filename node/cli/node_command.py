@@ -19,12 +19,12 @@ from ..config_sources import default_text, load_config
 _ENCRYPTION: Final = "cryptography.fernet"
 """The module that pysyncobj would encrypt with: nodes speak TLS."""
 _EXAMPLE = """\b
-Example, three nodes on one machine, this being the first:
+Example: the first of three nodes on one machine:
   cute node --id n1 --data /tmp/n1 --http 127.0.0.1:8101 \\
     --cluster n1=127.0.0.1:9101,n2=127.0.0.1:9102,n3=127.0.0.1:9103
 
 \b
-The same from a file, with one setting changed by a variable:
+The same from a file, with one setting overridden by an environment variable:
   CUTE_LOG_LEVEL=debug cute node --config n1.toml
 """
 
@@ -50,25 +50,27 @@ def _shown_default(setting: Setting) -> str:
 
 
 @click.command("node", epilog=_EXAMPLE)
-@click.option("--config", metavar="FILE", help="Settings as TOML. [CUTE_CONFIG]")
-@click.option("--check", is_flag=True, help="Say whether it would start here, and start nothing.")
+@click.option("--config", metavar="FILE", help="TOML configuration file. [CUTE_CONFIG]")
+@click.option(
+    "--check", is_flag=True, help="Check whether the node can start, without starting it."
+)
 @click.option(
     "--reload",
     "running",
     metavar="PID",
     type=click.IntRange(min=1),
-    help="Have the node that runs as this process go by these settings. If they are wrong, say why"
-    " and leave it alone.",
+    help="Validate the settings, then signal the node with this PID to reload. If they are invalid,"
+    " report the error and send no signal.",
 )
 @_with_settings
 def node(check: bool, running: int | None, **flags: Any) -> None:
-    """Run one node in the foreground until SIGTERM or SIGINT. SIGHUP makes it read its settings,
-    certificates and root token again.
+    """Run one node in the foreground until SIGTERM or SIGINT. SIGHUP reloads its settings,
+    certificates and root token.
 
-    Every setting is a flag, a variable CUTE_… and a key of the file; a flag beats a variable, that
-    beats the file. Exit status 0 after a stop, 1 if the node cannot start, 2 for wrong settings, 70
-    if its disk or its log failed. With --check: 0 all is well, 1 something needs attention, 2 it
-    could not start.
+    Every setting is available as a flag, a CUTE_… environment variable and a key in the
+    configuration file, in that order of precedence. Exit status: 0 after a clean stop, 1 if the
+    node cannot start, 2 for invalid settings, 70 if its disk or log failed. With --check: 0 if all
+    checks pass, 1 if something needs attention, 2 if the node could not start.
     """
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})  # until the node can act on it
     read = partial(load_config, flags, os.environ)

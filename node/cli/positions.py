@@ -41,14 +41,14 @@ class PositionType(click.ParamType[Position]):
             return value
         if _OFFSET.fullmatch(value):
             if looks_like_seconds(int(value)):
-                click.echo(f"{value} is taken for an offset: the time would be @{value}", err=True)
+                click.echo(f"{value} is read as an offset; for a time, use @{value}", err=True)
             return Position(offset=int(value))
         try:
             timestamp = parse_place(value, Local.ALL)
         except ValueError as error:
-            self.fail(f"{error}, and no offset", param, ctx)
+            self.fail(f"{error}; not an offset either", param, ctx)
         if not has_zone(value):
-            click.echo(f"{value} is taken for {moment_text(timestamp)}", err=True)
+            click.echo(f"{value} is read as {moment_text(timestamp)}", err=True)
         return Position(timestamp=timestamp)
 
 
@@ -57,7 +57,7 @@ def tell_of_each(partitions: int, start: Position, stop: Position | None = None)
     for position in (start, stop):
         if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:
             told = f"{offset} counts from the end of each of {partitions} partitions"
-            instead = f"; -n {-offset} gives the newest of all" if position is start else ""
+            instead = f"; -n {-offset} gives the newest overall" if position is start else ""
             click.echo(told + instead, err=True)
 
 

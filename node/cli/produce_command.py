@@ -95,8 +95,8 @@ class Tally:
         if self.failure is not None:
             upto = "" if self.last_offset is None else f", up to offset {self.last_offset}"
             click.echo(
-                f"cute: {self.count} records are certainly in{upto}; "
-                f"{self.refused} were refused, of {self.unknown} the outcome is unknown",
+                f"cute: {self.count} records acknowledged{upto}; "
+                f"{self.refused} refused, {self.unknown} with unknown outcome",
                 err=True,
             )
 
@@ -110,7 +110,7 @@ class Tally:
 @click.option(
     "--key-sep",
     metavar="SEP",
-    help="A line is KEY SEP VALUE, split at the first SEP, as '\\t'; empty lines are left out.",
+    help="Split each line into key and value at the first SEP, such as '\\t'; skip empty lines.",
 )
 @click.option(
     "is_raw",
@@ -130,15 +130,17 @@ class Tally:
 @click.option(
     "--compression",
     type=click.Choice(["zstd", "lz4"], case_sensitive=False),
-    help="Compress batches before they are sent; they are kept that way.",
+    help="Compress batches before they are sent; they are stored compressed.",
 )
-@click.option("--batch", type=click.IntRange(1, 10_000), help="Send after this many records.")
+@click.option("--batch", type=click.IntRange(1, 10_000), help="Maximum records per batch.")
 @click.option(
     "--if-offset",
     type=click.IntRange(min=0),
-    help="Append all as one batch, only if the stream's next offset is this one.",
+    help="Append all records as one batch, only if the stream's next offset is this one.",
 )
-@click.option("--idempotency-key", metavar="K", help="Append all as one batch, once per key.")
+@click.option(
+    "--idempotency-key", metavar="K", help="Append all records as one batch, once per key."
+)
 @click.option("--create", is_flag=True, help="Create STREAM if it is missing.")
 @server_option
 @json_option
@@ -160,23 +162,23 @@ async def produce(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """Append each line of FILE (or stdin) to STREAM; any bytes but the newline may be in it. What
-    names no file is the TEXT of one record.
+    """Append each line of FILE (or stdin) to STREAM. A line can contain any byte except newline.
+    Arguments that do not name a file are the TEXT of one record.
 
-    Text is taken as programs save it: gzipped, in UTF-16, with a byte-order mark or Windows line
-    ends. Records are without these, which is told; --raw keeps them.
+    Input can be gzipped or UTF-16, and can have a byte-order mark or Windows line ends. These are
+    decoded or removed, with a note on stderr; --raw keeps every byte.
 
-    Prints count, first and last offset of what is certainly in.
+    Prints the count and the first and last offset of the acknowledged records.
     """
     is_atomic = if_offset is not None or idempotency_key is not None
     if is_atomic and batch is not None:
-        raise click.UsageError("--batch makes no sense where all records are one batch")
+        raise click.UsageError("--batch cannot be used with --if-offset or --idempotency-key")
     if is_rows and (is_raw or key_sep is not None):
-        raise click.UsageError("--rows makes JSON of the input: neither --raw nor --key-sep fits")
+        raise click.UsageError("--rows cannot be used with --raw or --key-sep")
     fields = None
     if key_field is not None or time_field is not None:
         if key_sep is not None:
-            raise click.UsageError("--key-field and --time-field need JSON: --key-sep does not fit")
+            raise click.UsageError("--key-field and --time-field cannot be used with --key-sep")
         fields = Fields(key_field, time_field, is_rows=is_rows)
     check = None if fields is None else fields.record_of
     text = text_of(file, words)
@@ -230,19 +232,21 @@ def text_of(file: str, words: Sequence[str]) -> str | None:
     """
     if not words and (file == "-" or os.path.exists(file)):
         if file == "-" and sys.stdin.isatty():
-            click.echo("cute: type one record a line; Ctrl-D ends", err=True)
+            click.echo("cute: type one record per line; press Ctrl-D to finish", err=True)
         return None
     if named := [word for word in (file, *words) if os.path.exists(word)]:
         raise click.UsageError(
-            f"{named[0]} is a file, and there is more: cat FILES | cute produce STREAM"
+            f"{named[0]} is a file, but there are other arguments; use: cat FILES | cute produce"
+            " STREAM"
         )
     text = " ".join((file, *words))
     if not words and re.search(r"/|\.\w{1,5}$", file):
         raise click.UsageError(
-            f"there is no file {file!r}; if it is a record: echo {shlex.quote(text)} | cute produce"
+            f"no such file: {file!r}; to send it as a record: echo {shlex.quote(text)} | cute"
+            " produce"
             " STREAM"
         )
-    click.echo(f"cute: one record, for no file is named so: {text}", err=True)
+    click.echo(f"cute: not a file name, so sending it as one record: {text}", err=True)
     return text
 
 
@@ -280,7 +284,7 @@ async def _all_of(lines: AsyncIterator[list[bytes]]) -> list[bytes]:
         collected += some
         size += sum(map(len, some))
         if size > ATOMIC_BYTES_MAX:
-            raise click.ClickException(f"one batch holds at most {ATOMIC_BYTES_MAX} bytes")
+            raise click.ClickException(f"input exceeds the batch limit of {ATOMIC_BYTES_MAX} bytes")
     if not collected:
         raise click.ClickException("no records: the input is empty")
     return collected

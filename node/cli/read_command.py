@@ -77,7 +77,7 @@ consistency_option = click.option(
     type=click.Choice(["local", "linearizable"], case_sensitive=False),
     default="local",
     show_default=True,
-    help="linearizable shows all that was acknowledged before the command began.",
+    help="linearizable includes every record acknowledged before the command began.",
 )
 _key_option = click.option("--key", help="Only records with this key.")
 
@@ -92,13 +92,13 @@ _key_option = click.option("--key", help="Only records with this key.")
     "--from",
     "--since",
     type=PositionType(),
-    help="First record: -10 for the last ten; or only what is not older than a time: -10m, 09:00.",
+    help="Start at an offset (-10 for the last ten records) or a time (-10m, 09:00).",
 )
 @click.option("stop", "--to", "--until", type=PositionType(), help="End before an offset or time.")
 @_key_option
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
-@click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only so many, the newest.")
-@click.option("is_reverse", "--reverse", is_flag=True, help="The newest of the range first.")
+@click.option("last", "-n", "--last", type=click.IntRange(min=1), help="Only the newest N records.")
+@click.option("is_reverse", "--reverse", is_flag=True, help="Print the newest records first.")
 @skip_gaps_option
 @consistency_option
 @format_option
@@ -119,14 +119,14 @@ async def read(
     as_json: bool,
     server: str | None,
 ) -> None:
-    """Print the records of STREAM, from the oldest up to the end, and stop.
+    """Print the records of STREAM from oldest to newest, then exit.
 
-    With --reverse from the end down to the oldest. The records of several partitions come in the
-    order of their times; offsets are meant in each. A time in --from and --to chooses records by
-    theirs, in whatever order they were appended.
+    With --reverse, from newest to oldest. Records of several partitions are merged by timestamp;
+    offsets apply to each partition. A time in --from or --to selects records by timestamp,
+    regardless of the order in which they were appended.
 
-    A pattern such as 'orders-*' or orders,stock reads many streams in the order of their commits.
-    Numbers in --from and --to are Raft indexes then.
+    A pattern such as 'orders-*' or orders,stock reads several streams in commit order. Numbers in
+    --from and --to are then Raft indexes.
     """
     start = start or Position()
     if last is not None and is_reverse:
@@ -267,9 +267,12 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
     help="First record: -10 for the last ten, or a time: -10m, 09:00.",
 )
 @click.option(
-    "last", "-n", type=click.IntRange(min=1), help="The last so many, and stop unless there is -f."
+    "last",
+    "-n",
+    type=click.IntRange(min=1),
+    help="Print the last N records; exit unless -f is given.",
 )
-@click.option("follows", "-f", "--follow", is_flag=True, help="Go on, which -n alone does not.")
+@click.option("follows", "-f", "--follow", is_flag=True, help="Keep following after -n.")
 @_key_option
 @skip_gaps_option
 @format_option
@@ -289,8 +292,8 @@ async def tail(
 ) -> None:
     """Print the records of STREAM as they arrive, until interrupted.
 
-    A pattern such as 'orders-*' follows many streams in the order of their commits, also those
-    that are made later. A number in --from is a Raft index then.
+    A pattern such as 'orders-*' follows several streams in commit order, including streams created
+    later. A number in --from is then a Raft index.
     """
     render = FORMATS["json" if as_json else form]
     on_gap: Literal["skip", "raise"] = "skip" if skip_gaps else "raise"
@@ -387,9 +390,9 @@ async def _end_of_search(
     stop = later + _LATER_BYTES_MAX * count // max(1, info.bytes)
     if stop < end:
         click.echo(
-            f"{stream} is searched up to offset {stop}, not to its end: the record at {later} is"
-            " later than --to, and earlier ones follow only if programs gave records their times."
-            f" `--from {stop}` searches on",
+            f"{stream} is searched only up to offset {stop}: the record at {later} is later than"
+            " --to, and earlier ones can follow only if producers set their own timestamps. Use"
+            f" `--from {stop}` to search further",
             err=True,
         )
     return min(stop, end)

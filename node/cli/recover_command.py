@@ -31,9 +31,9 @@ cluster_option = click.option(
 
 @click.group(epilog="Example: cute recover inspect cute-data/n1/data cute-data/n3/data")
 def recover() -> None:
-    """Begin anew with what is left, after a majority of the nodes is lost for ever.
+    """Rebuild a cluster from the surviving data after a majority of nodes is permanently lost.
 
-    As long as a lost disk may come back, wait for it: then nothing is lost.
+    If a lost disk may still come back, wait for it: then no data is lost.
     """
 
 
@@ -41,9 +41,9 @@ def recover() -> None:
 @click.argument("paths", metavar="DIR…", nargs=-1, required=True, type=LocalPath(exists=True))
 @json_option
 def inspect(paths: tuple[str, ...], as_json: bool) -> None:
-    """Show side by side how far the data of stopped nodes goes, and which is ahead.
+    """Compare the data of stopped nodes and show which is furthest ahead.
 
-    The logs are read to their ends; nothing is changed.
+    Reads each log to its end and changes nothing.
     """
     found = [_survey(path) for path in paths]
     ahead = _ahead(found)
@@ -59,24 +59,24 @@ def inspect(paths: tuple[str, ...], as_json: bool) -> None:
     "--cluster n1=127.0.0.1:9101,n2=127.0.0.1:9102,n3=127.0.0.1:9103 --confirm CLUSTER_ID",
 )
 @click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
-@click.option("--id", "node", metavar="ID", required=True, help="The node whose data it is.")
+@click.option("--id", "node", metavar="ID", required=True, help="The node that owns the data.")
 @cluster_option
-@click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster that is lost.")
-@click.option("--rehearsal", is_flag=True, help="The old cluster lives: never fence it.")
+@click.option("--confirm", metavar="CLUSTER_ID", help="The id of the lost cluster.")
+@click.option("--rehearsal", is_flag=True, help="The old cluster is still in use: never fence it.")
 @json_option
 def force_(
     path: str, node: str, cluster: str, confirm: str | None, rehearsal: bool, as_json: bool
 ) -> None:
-    """Make a new cluster of the data of the stopped node in DIR.
+    """Create a new cluster from the stopped node's data in DIR.
 
-    Take the node that `cute recover inspect` says is ahead. Whatever was acknowledged and is not in
-    its log is lost. The old cluster's log and checkpoint are kept in a folder inside DIR.
+    Use the node that `cute recover inspect` shows as ahead. Acknowledged records that are not in
+    its log are lost. The old cluster's log and checkpoint are kept in a folder inside DIR.
 
     Nodes of the old cluster that reach the new one at a member's address are fenced: they stop.
     """
     addresses = cluster_of(cluster, node)
     if confirm is None:
-        raise click.UsageError(f"say which cluster is lost: --confirm {_survey(path).cluster_id}")
+        raise click.UsageError(f"confirm the lost cluster: --confirm {_survey(path).cluster_id}")
     try:
         done = force(path, node, addresses, confirm, is_rehearsal=rehearsal)
     except (StorageError, OSError) as error:
@@ -87,7 +87,7 @@ def force_(
         print(
             f"the old log and checkpoint are in {path}/{done.kept_in}; remove it when all is well"
         )
-        print("the node removes it by itself after running for a day", file=sys.stderr)
+        print("the node removes it automatically after running for a day", file=sys.stderr)
         if done.fences:
             print("nodes of the old cluster are fenced once they reach the new one, and no sooner")
             print("`cute recover rejoin` lets a fenced node join with the data that it has")
@@ -98,13 +98,13 @@ def force_(
 
 @recover.command("rejoin", epilog="Example: cute recover rejoin cute-data/n1/data")
 @click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
-@click.option("--discard", is_flag=True, help="Give up the records that the new cluster lacks.")
+@click.option("--discard", is_flag=True, help="Discard the records that the new cluster lacks.")
 @json_option
 def rejoin_(path: str, discard: bool, as_json: bool) -> None:
-    """Pass the stopped, fenced node in DIR to the cluster that has replaced its own.
+    """Move the stopped, fenced node in DIR to the cluster that replaced its own.
 
-    It keeps the records that both clusters have, and fetches only the rest. If it has records that
-    the new cluster lacks, this names their streams and changes nothing.
+    The node keeps the records that both clusters share and fetches only the rest. If it has records
+    that the new cluster lacks, the command lists their streams and changes nothing.
     """
     try:
         done = rejoin(path, discards=discard)
@@ -119,18 +119,18 @@ def rejoin_(path: str, discard: bool, as_json: bool) -> None:
 
 @recover.command(epilog="Example: cute recover unfence cute-data/n1/data --confirm CLUSTER_ID")
 @click.argument("path", metavar="DIR", type=LocalPath(exists=True, file_okay=False))
-@click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster that is given up.")
+@click.option("--confirm", metavar="CLUSTER_ID", help="The id of the cluster to abandon.")
 @json_option
 def unfence(path: str, confirm: str | None, as_json: bool) -> None:
-    """Let the stopped node in DIR go on, although another cluster has replaced its own.
+    """Let the stopped node in DIR run again, although another cluster has replaced its own.
 
-    Stop that other cluster first, for good: it never fences this node again, and both would take
-    appends at the same offsets. Do this on every node of the old cluster.
+    Stop that other cluster permanently first: it can never fence this node again, and both would
+    accept appends at the same offsets. Run this on every node of the old cluster.
     """
     try:
         if confirm is None:
             given_up = fence_in(path).new_cluster_id
-            raise click.UsageError(f"say which cluster is given up: --confirm {given_up}")
+            raise click.UsageError(f"confirm the cluster to abandon: --confirm {given_up}")
         node = overrule(path, confirm)
     except (StorageError, OSError) as error:
         raise click.ClickException(_told(path, error)) from error
@@ -145,7 +145,7 @@ def cluster_of(text: str, node: str) -> dict[str, Address]:
     except ValueError as error:
         raise click.UsageError(f"--cluster: {error}") from error
     if node not in addresses:
-        raise click.UsageError(f"--cluster does not name {node}")
+        raise click.UsageError(f"--cluster does not include {node}")
     return addresses
 
 

@@ -30,7 +30,7 @@ def stream() -> None:
 @click.option(
     "--partitions",
     type=click.IntRange(min=1),
-    help="How many Kafka's clients share out among consumers; 1 by default.",
+    help="Number of partitions, which Kafka clients divide among consumers. Default: 1.",
 )
 @server_option
 @json_option
@@ -42,7 +42,10 @@ async def create(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """Create the stream NAME; fine if it exists, and has these settings or had them at first."""
+    """Create the stream NAME.
+
+    Also succeeds if the stream exists and has these settings, or was created with them.
+    """
     config = dict(_setting(text) for text in settings)
     async with reaching(StreamCalls, server) as client:
         _show(await client.create_stream(name, config, partitions=partitions), as_json=as_json)
@@ -54,7 +57,7 @@ async def create(
 @json_option
 @on_loop
 async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
-    """List all streams, or those that PATTERN means: 'orders-*,stock'."""
+    """List all streams, or those that match PATTERN, such as 'orders-*,stock'."""
     async with reaching(StreamCalls, server) as client:
         streams = await client.streams()
         if pattern is not None:
@@ -75,9 +78,9 @@ async def ls(pattern: str | None, server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def info(name: str, server: str | None, as_json: bool) -> None:
-    """Show the stream NAME: its offsets, size and settings.
+    """Show the offsets, size and settings of the stream NAME.
 
-    With several partitions, offsets and size are the first one's; the text also has totals.
+    With several partitions, offsets and size are those of the first; text output adds totals.
     """
     async with reaching(StreamCalls, server) as client:
         found = await client.stream(name)
@@ -100,7 +103,7 @@ async def info(name: str, server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def alter(name: str, settings: tuple[str, ...], server: str | None, as_json: bool) -> None:
-    """Change settings of the stream NAME; those not named stay."""
+    """Change settings of the stream NAME; other settings keep their values."""
     config = dict(_setting(text) for text in settings)
     async with reaching(StreamCalls, server) as client:
         _show(await client.alter_stream(name, config), as_json=as_json)
@@ -113,16 +116,16 @@ async def alter(name: str, settings: tuple[str, ...], server: str | None, as_jso
     metavar="OFFSET",
     type=click.IntRange(min=0),
     required=True,
-    help="The first record that is kept.",
+    help="Offset of the first record to keep.",
 )
 @server_option
 @json_option
 @on_loop
 async def trim(name: str, before: int, server: str | None, as_json: bool) -> None:
-    """Remove the records of the stream NAME below an offset, for ever.
+    """Permanently remove the records of the stream NAME below an offset.
 
-    Readers lose them at once. Their bytes stay on disk, and in new backups, until all records of
-    their segment are trimmed or expired.
+    They become unreadable immediately. Their bytes stay on disk, and in new backups, until all
+    records of their segment are trimmed or expired.
     """
     async with reaching(StreamCalls, server) as client:
         start = await client.trim(name, before)
@@ -141,9 +144,7 @@ async def trim(name: str, before: int, server: str | None, as_json: bool) -> Non
 
 @stream.command(epilog="Example: cute stream rm orders --yes")
 @click.argument("name", shell_complete=stream_names)
-@click.option(
-    "is_sure", "--yes", "-y", is_flag=True, help="Do not ask first, as it does at a terminal."
-)
+@click.option("is_sure", "--yes", "-y", is_flag=True, help="Skip the confirmation prompt.")
 @server_option
 @json_option
 @on_loop
@@ -151,7 +152,7 @@ async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> Non
     """Delete the stream NAME with all its records."""
     async with reaching(StreamCalls, server) as client:
         if not is_sure and sys.stdin.isatty():
-            click.confirm(f"Delete {await _whole(client, name)} for ever?", abort=True, err=True)
+            click.confirm(f"Permanently delete {await _whole(client, name)}?", abort=True, err=True)
         await client.delete_stream(name)
     print_result({"name": name, "deleted": True}, f"{name} deleted", as_json=as_json)
 
@@ -210,7 +211,7 @@ def _setting(text: str) -> tuple[str, int | str | bool]:
     """Return name and value of `k=v`; whole numbers, true and false are sent as such."""
     name, equals, value = text.partition("=")
     if not equals or not name:
-        raise click.UsageError(f"--config: K=V is wanted, not {text!r}")
+        raise click.UsageError(f"--config: expected K=V, got {text!r}")
     if value in ("true", "false"):
         return name, value == "true"
     if not (value.removeprefix("-").isdecimal() and value.isascii()):

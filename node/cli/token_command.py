@@ -23,9 +23,9 @@ def _names(text: str) -> list[str]:
 
 @click.group(epilog="Example: cute token create billing --role write --streams 'orders*'")
 def token() -> None:
-    """Create, list and revoke the tokens by which clients say who they are.
+    """Create, list and revoke the tokens that clients authenticate with.
 
-    Nodes ask for them once they have a root_token_file.
+    Nodes require tokens once root_token_file is set.
     """
 
 
@@ -40,18 +40,16 @@ def token() -> None:
     required=True,
     help="read; write: also appends, commits, leases, new streams that match; admin: everything.",
 )
-@click.option(
-    "--streams", default="*", show_default=True, help="Patterns of streams, with commas between."
-)
+@click.option("--streams", default="*", show_default=True, help="Comma-separated stream patterns.")
 @click.option(
     "--groups",
     default="*",
     show_default=True,
-    help="Patterns of groups, and of producers that have a name.",
+    help="Comma-separated patterns of groups and named producers.",
 )
-@click.option("--expires", metavar="TIME", help="After so long it is no good any more: 90d, 12h.")
-@click.option("--bytes-per-s", metavar="SIZE", help="What it may send and get from each node.")
-@click.option("--requests-per-s", type=click.IntRange(min=1), help="Requests to each node.")
+@click.option("--expires", metavar="TIME", help="Lifetime of the token, such as 90d or 12h.")
+@click.option("--bytes-per-s", metavar="SIZE", help="Limit on bytes sent and received, per node.")
+@click.option("--requests-per-s", type=click.IntRange(min=1), help="Request rate limit, per node.")
 @server_option
 @json_option
 @on_loop
@@ -66,7 +64,7 @@ async def create(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """Make the token NAME and print it: it is shown this once."""
+    """Create the token NAME and print it. It is shown only once."""
     try:
         expires_in_ms = parse_span_ms(expires) if expires else None
         bytes_max = parse_size(bytes_per_s) if bytes_per_s else None
@@ -84,14 +82,15 @@ async def create(
         )
     if expires_in_ms is not None:
         ends_at = time.time_ns() // 1_000_000 + expires_in_ms
-        print(f"{name} ends at {moment_text(ends_at)}", file=sys.stderr)
+        print(f"{name} expires at {moment_text(ends_at)}", file=sys.stderr)
     if as_json:
         print_json({"name": name, "token": secret})
     else:
         print(secret)
     if await _is_open(server):
         print(
-            "warning: this cluster checks no tokens, so anybody may do everything. Nodes check them"
+            "warning: this cluster does not check tokens, so anyone has full access. Nodes check"
+            " them"
             " once they have a root_token_file; to try it: CUTE_ROOT_TOKEN_FILE=FILE cute up",
             file=sys.stderr,
         )
@@ -139,7 +138,7 @@ async def ls(server: str | None, as_json: bool) -> None:
 @json_option
 @on_loop
 async def revoke(name: str, server: str | None, as_json: bool) -> None:
-    """End the token NAME, on all nodes within a second."""
+    """Revoke the token NAME. Takes effect on all nodes within a second."""
     async with reaching(TokenCalls, server) as client:
         await client.revoke_token(name)
     print_result({"name": name, "revoked": True}, f"{name} revoked", as_json=as_json)

@@ -45,38 +45,38 @@ STUCK_S = 5.0
     type=click.IntRange(1, 15),
     default=3,
     show_default=True,
-    help="How many.",
+    help="Number of nodes.",
 )
 @click.option(
     "--data",
     type=LocalPath(file_okay=False),
     default="./cute-data",
     show_default=True,
-    help="A folder per node is kept in it, with data and log.",
+    help="Parent folder for each node's data and log.",
 )
 @click.option(
     "--http-port",
     type=click.IntRange(1, PORT_MAX - 15),
-    help=f"Node i, from 1, answers HTTP on this port + i.  [default: {HTTP_PORT}, or a free one]",
+    help=f"Node i, from 1, serves HTTP on this port + i.  [default: {HTTP_PORT}, or a free one]",
 )
 @click.option(
     "--raft-port",
     type=click.IntRange(1, PORT_MAX - 15),
-    help=f"Node i, from 1, hears peers on this port + i.  [default: {RAFT_PORT}, or a free one]",
+    help=f"Node i, from 1, serves Raft on this port + i.  [default: {RAFT_PORT}, or a free one]",
 )
 @click.option("as_json", "--json", is_flag=True, help="Print the JSON line only.")
 @on_loop
 async def up(
     node_count: int, data: str, http_port: int | None, raft_port: int | None, as_json: bool
 ) -> int:
-    """Run a local cluster until interrupted; a second `cute up` on the same data goes on.
+    """Run a local cluster until interrupted. Running it again on the same data resumes the cluster.
 
-    Prints the URLs and, once all nodes are ready, one JSON line with "ready": true, then what
-    Kafka's clients connect to. If some nodes cannot get ready while the others serve, it says why
-    in a line with "ready": false.
+    Prints the URLs and, once all nodes are ready, one JSON line with "ready": true, then the
+    bootstrap servers for Kafka clients. If some nodes cannot become ready while the others are
+    serving, prints the reasons in a line with "ready": false.
     """
     if os.environ.get("CUTE_TLS_CERT"):
-        raise click.UsageError("CUTE_TLS_CERT: one node's; `cute up` has several, without TLS")
+        raise click.UsageError("CUTE_TLS_CERT is set, but `cute up` does not support TLS")
     places, claim = _find_places(node_count, data, http_port, raft_port)
     stopping = asyncio.Event()
     nodes: list[NodeProcess] = []
@@ -125,8 +125,8 @@ def _claim(places: Sequence[NodePlace]) -> socket.socket:
     except OSError as error:
         claim.close()
         raise click.ClickException(
-            f"port {port} is claimed by another cute up; choose others with --http-port, or "
-            "none: then free ones are found"
+            f"port {port} is claimed by another cute up; choose another with --http-port, or omit"
+            " it to use free ports"
         ) from error
     except click.ClickException:
         claim.close()
@@ -186,12 +186,12 @@ async def _tell_end(
     click.echo(f"cute: {told}; see {node.place.log_path}", err=True)
     if node.process.returncode == 1:
         reason = last_line(node.place)
-        click.echo(f"  it says: {reason}", err=True)
+        click.echo(f"  last log line: {reason}", err=True)
         if "is locked" in reason:
-            click.echo("  a cluster runs on this data: use it, or name another --data", err=True)
+            click.echo("  a cluster is running on this data: use it, or change --data", err=True)
     elif not stopping.is_set():
         command = shlex.join(["cute", *node_arguments(node.place, places)])
-        click.echo(f"  this starts it again: {command}", err=True)
+        click.echo(f"  to restart it: {command}", err=True)
     return False
 
 

@@ -178,4 +178,4 @@ async def test_a_half_restored_folder_does_not_start(tmp_path: Path) -> None:
     words = ("--id", "n1", "--http", "127.0.0.1:9", "--raft", "127.0.0.1:1")
     done = await cute("node", *words, "--data", str(tmp_path / "n1"), "--cluster", "n1=127.0.0.1:1")
     assert done.code != 0
-    assert 'it holds "restoring"' in done.stderr
+    assert 'it contains "restoring"' in done.stderr

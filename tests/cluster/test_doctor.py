@@ -179,7 +179,7 @@ def test_a_certificate_that_is_refused_leads_to_its_page() -> None:
     refused = {"http://n2": "certificate verification failed: certificate has expired"}
     (found,) = diagnose(Survey({"http://n1": replace(view, nodes=nodes)}, refused))
     assert (found.code, found.runbook) == ("node_down", "certificates")
-    assert "its certificate is refused" in found.reason
+    assert "its certificate is rejected" in found.reason
     assert diagnose(Survey({}, refused))[0].runbook == "certificates"
 
 
@@ -187,7 +187,7 @@ def test_who_does_not_answer_is_missing_before_the_others_notice() -> None:
     view = replace(survey().views["http://n1"], leader=None, waits_for={"n3": "is silent"})
     (found,) = diagnose(Survey({"http://n1": view}, {"http://n2": "timed out"}))
     assert found.code == "no_leader"
-    assert "n2 (http://n2) does not answer; n3 (http://n3) is silent" in found.reason
+    assert "n2 (http://n2) does not respond; n3 (http://n3) is silent" in found.reason
 
 
 async def test_nodes_behind_a_proxy_for_tls_are_not_asked_in_the_clear(monkeypatch) -> None:
@@ -221,7 +221,7 @@ def test_a_learner_may_be_far_away_but_not_far_behind() -> None:
 
 def test_a_silent_learner_takes_nothing_from_the_majority() -> None:
     (found,) = diagnose(survey(role="learner", connected=False, last_seen_ms=None))
-    assert found.reason == "n2 is not heard; it has no vote"
+    assert found.reason == "n2 is unreachable; it has no vote"
 
 
 def test_a_learner_that_is_left_alone_leads_to_the_take_over() -> None:

@@ -71,10 +71,10 @@ async def test_status_names_both_clusters_and_shows_the_new_one(tmp_path: Path) 
         shutil.copytree(folder, tmp_path / "learner")
         port = cluster.raft["n2"]
         sites.take_over(port=free_ports(1)[0])
-        text = await status("both take appends")
+        text = await status("both accept appends")
         as_json = await run("status", "--json")
         assert f"cluster {json.loads(as_json.stdout)['cluster_id']}" in text.splitlines()[0]
-        assert "two clusters answer" in as_json.stderr
+        assert "two clusters respond" in as_json.stderr
 
         cluster.kill("n2")
         shutil.rmtree(folder)

@@ -53,7 +53,7 @@ def test_a_folder_is_told_with_its_absolute_path(tmp_path, url) -> None:
         (r"C:\backups", "mounted"),
         (r"\\nas\backups", "mounted"),
         ("file://nas/backups", "file:///folder"),
-        ("s3://", "names no bucket"),
+        ("s3://", "has no bucket name"),
         ("http://localhost:9000/bucket", "AWS_ENDPOINT_URL=http://localhost:9000"),
         ("/etc/passwd", "is a file"),
     ],
@@ -274,7 +274,7 @@ async def test_a_backup_is_restored_into_an_empty_folder_only(
     (target / "notes").unlink()
     done = build(place, backup, str(target), "n1", CLUSTER, BAR)
     assert done.old_cluster_id == backup.cluster_id != done.new_cluster_id
-    with pytest.raises(WrongFormat, match="into an empty folder"):
+    with pytest.raises(WrongFormat, match="requires an empty folder"):
         build(place, backup, str(target), "n1", CLUSTER, BAR)
 
 
@@ -482,7 +482,7 @@ async def test_a_backup_gives_up_without_a_leader(
             "backup", "create", place.url, CUTE_SERVER=cluster[0].config.http_url
         )
     assert done.code == 1
-    assert "a backup needs a leader" in done.stderr
+    assert "no leader, and a backup needs one" in done.stderr
     assert "copy its data folder" in done.stderr
 
 

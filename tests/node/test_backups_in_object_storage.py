@@ -84,7 +84,7 @@ async def test_what_is_refused_is_told_in_plain_words(node: Node, storage: dict[
         "backup", "create", "s3://other/cute", "--server", node.config.http_url, **storage
     )
     assert elsewhere.code == 1
-    assert "s3://other/cute: refused (No); it takes good credentials" in elsewhere.stderr
+    assert "s3://other/cute: access denied (No); requires valid credentials" in elsewhere.stderr
     nameless = storage | {"AWS_ACCESS_KEY_ID": "", "AWS_SECRET_ACCESS_KEY": ""}
     assert "no credentials" in (await cute("backup", "ls", "s3://bucket/cute", **nameless)).stderr
 

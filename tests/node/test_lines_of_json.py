@@ -72,9 +72,9 @@ async def test_an_import_that_was_broken_off_is_repeated_without_doubling(node: 
     ("line", "reason"),
     [
         (b"text", "it is plain text"),
-        (b"[1]", "an object is wanted"),
-        (b'{"key": "k"}', "it has no value"),
-        (b'{"value": "v", "valve": 1}', "valve is unknown"),
+        (b"[1]", "not an object"),
+        (b'{"key": "k"}', "missing value"),
+        (b'{"value": "v", "valve": 1}', "unknown field valve"),
         (b'{"value": "v", "timestamp": 1735045200}', "timestamp 1735045200 is 1970"),
     ],
 )
@@ -83,7 +83,7 @@ async def test_a_line_that_is_no_record_is_named(node: Node, line: bytes, reason
     lines = b'{"value": "good"}\n' + line + b"\n"
     done = await cute_here("import", "copy", "--server", node.config.http_url, stdin=lines)
     assert done.code == 1
-    assert "line 2 is no record" in done.stderr
+    assert "line 2 is not a record" in done.stderr
     assert reason in done.stderr
 
 
@@ -102,7 +102,7 @@ async def test_a_mistake_far_down_tells_what_is_in_and_how_to_go_on(node: Node) 
     command = ("import", "copy", "--server", node.config.http_url)
     done = await cute(*command, stdin=b"".join([*lines, b'{\n"value": "7"}\n']))
     assert done.code == 1
-    assert "1000 records are in" in done.stderr
+    assert "1000 records were imported" in done.stderr
     assert f"| cute {' '.join(command)} --rows" in done.stderr
     laid_out = b"".join(lines).replace(b": ", b":")  # as jq -c prints them
     assert await imported(node, "copy", laid_out) == {

@@ -72,7 +72,7 @@ async def test_deletion_asks_about_all_of_them(clicks, monkeypatch: pytest.Monke
     answers.isatty = lambda: True  # type: ignore[method-assign]
     monkeypatch.setattr("sys.stdin", answers)
     asked = await cute_here("stream", "rm", "clicks", "--server", clicks.config.http_url)
-    assert "Delete clicks with 3 partitions and 6 records for ever?" in asked.stderr
+    assert "Permanently delete clicks with 3 partitions and 6 records?" in asked.stderr
     assert (await clicks.read("clicks"))["high_watermark"] == 2
 
 
@@ -101,7 +101,7 @@ async def test_an_offset_is_read_where_it_exists(clicks, monkeypatch: pytest.Mon
     for options in ([], ["--reverse"], ["--last", "9"]):
         read = await cute("read", "clicks", "--from", "3", *options, *server)
         assert (read.code, read.stdout) == (0, b"d\n")
-        assert options or "clicks@2 is left out: offset 3 does not exist yet" in read.stderr
+        assert options or "skipping clicks@2: offset 3 does not exist yet" in read.stderr
     refused = await cute("read", "clicks", "--from", "9", *server)
     assert (refused.code, "offset 9 does not exist yet" in refused.stderr) == (1, True)
     monkeypatch.setattr("support.command.CUTE", [sys.executable, "-P", "-c", IMPATIENT_CUTE])

@@ -28,7 +28,7 @@ from .stream_return_command import restore_stream
 
 @click.group(epilog="Example: cute backup create /mnt/backups")
 def backup() -> None:
-    """Safety copies of the whole cluster, in a folder or in object storage (s3://…)."""
+    """Back up the whole cluster to a folder or object storage (s3://…), and restore it."""
 
 
 backup.add_command(restore_stream)
@@ -53,15 +53,16 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
     "--keep",
     metavar="AGE",
     callback=_keep_ms,
-    help="Then remove this cluster's backups that are not needed to go back so far, such as 30d;"
-    " at least 1d.",
+    help="Afterwards, remove this cluster's backups that are not needed to restore this far back,"
+    " such as 30d; at least 1d.",
 )
 @click.option(
     "--predecessor",
     "predecessors",
     metavar="ID",
     multiple=True,
-    help="With --keep: those of the lost cluster that this one was restored from, too.",
+    help="With --keep: also prune the backups of this lost cluster, which the current one was"
+    " restored from.",
 )
 @server_option
 @json_option
@@ -69,12 +70,13 @@ def _keep_ms(ctx: click.Context, param: click.Parameter, value: str | None) -> i
 async def create(
     url: str, keep: int | None, predecessors: tuple[str, ...], server: str | None, as_json: bool
 ) -> None:
-    """Copy the cluster as it is now to URL; what is there already is not sent again.
+    """Back up the cluster to URL. Data that is already there is not sent again.
 
-    It is taken from a follower while the cluster serves, and has everything that was acknowledged
-    before: records, settings, groups, idempotency keys, tokens. The cluster needs a leader.
+    The backup is read from a follower while the cluster keeps serving, and contains everything
+    acknowledged before it started: records, settings, groups, idempotency keys and tokens. The
+    cluster must have a leader.
 
-    Several clusters may keep their backups at one URL.
+    Several clusters can share one URL.
     """
     from cute_logger.client.api.backups import BackupCalls
 
@@ -96,7 +98,9 @@ async def create(
             try:
                 removed = prune(location, owners, keep, time.time_ns() // 1_000_000)
             except StorageError as error:
-                failure = f"the backup is made, but old ones could not all be removed: {error}"
+                failure = (
+                    f"the backup succeeded, but some old backups could not be removed: {error}"
+                )
     facts = _facts(made) | {"sent_bytes": taken.sent_bytes, "removed": len(removed)}
     facts["url"] = location.url
     if as_json:
@@ -131,7 +135,7 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
     with told():
         location = location_at(url)
         if location.url.startswith("/") and not os.path.isdir(location.url):
-            raise BadBackup(f"there is no folder {location.url}")
+            raise BadBackup(f"no such folder: {location.url}")
         for name in _names(location, cluster_id):
             try:
                 found.append(load(location, name))
@@ -209,15 +213,15 @@ def verify(url: str, cluster_id: str | None, as_json: bool) -> None:
     metavar="DIR",
     type=LocalPath(file_okay=False),
     required=True,
-    help="An empty folder, or a new one.",
+    help="An empty or new folder.",
 )
-@click.option("--id", "node", metavar="ID", required=True, help="The node whose data it becomes.")
+@click.option("--id", "node", metavar="ID", required=True, help="The node that will own the data.")
 @cluster_option
 @click.option(
     "--until",
     type=RestorePointType(),
     metavar="TIME|STREAM:OFFSET",
-    help="No records from after that time, or from that offset of a stream on.",
+    help="Restore up to this time, or to just before this offset of a stream.",
 )
 @owner_option
 @json_option
@@ -230,15 +234,15 @@ def restore(
     cluster_id: str | None,
     as_json: bool,
 ) -> None:
-    """Make the newest backup at URL the data of the first node of a new cluster.
+    """Restore the newest backup at URL as the data of a new cluster's first node.
 
     Then start that node, and the others with empty folders: they fetch everything from it. The new
-    cluster has an id of its own: nodes and sessions of the old one are refused. Where several
-    clusters keep their backups, --cluster-id says which one is meant; else it asks.
+    cluster has its own id, so nodes and sessions of the old one are refused. If several clusters
+    share the URL, choose one with --cluster-id or at the prompt.
 
-    With --until it is the newest backup from before, and the records up to then that the next
-    backup has. Groups' offsets and settings are those of the earlier one, and what was deleted or
-    trimmed since is there again.
+    With --until, restores the newest backup before that point, plus the next backup's records up to
+    that point. Group offsets and settings come from the earlier backup, and anything deleted or
+    trimmed since then reappears.
     """
     from .restoring import build
 
@@ -246,7 +250,7 @@ def restore(
     # That indexes are built anew, and that the members are others, is how it has to be.
     logging.getLogger("cute_logger").setLevel(logging.ERROR)
     if until is not None and until.stream is None:
-        print(f"restoring what there was until {moment_text(until.timestamp)}", file=sys.stderr)
+        print(f"restoring up to {moment_text(until.timestamp)}", file=sys.stderr)
     with told():
         location = location_at(url)
         owner = known_owner(location, cluster_id) if cluster_id else one_owner(location)

@@ -153,9 +153,11 @@ def load(location: BackupLocation, name: str) -> Backup:
     try:
         backup = msgspec.json.decode(read_checked(location, name), type=Backup)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise BadBackup(f"{location.url}/{name} is no backup of this version: {error}") from error
+        raise BadBackup(
+            f"{location.url}/{name} is not a valid backup for this version: {error}"
+        ) from error
     if not name.startswith(backup.label):
-        raise BadBackup(f"{location.url}/{name} is the file of another backup, {backup.label}")
+        raise BadBackup(f"{location.url}/{name} belongs to another backup, {backup.label}")
     return backup
 
 

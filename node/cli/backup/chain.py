@@ -58,4 +58,4 @@ class Chain:
         for wanted, came in zip(self.link, found, strict=True):
             if None not in (wanted, came) and wanted != came:
                 offset = self.link.next_offset
-                raise BadBackup(f"{name} does not continue what is before offset {offset}")
+                raise BadBackup(f"{name} does not continue the batch chain at offset {offset}")

@@ -66,19 +66,17 @@ def location_at(url: str) -> BackupLocation:
         return Folder(_folder_of(url.strip(), rest if is_url else None))
     if scheme in ("http", "https"):
         server = f"{scheme}://{rest.partition('/')[0]}"
-        raise InvalidLocation(
-            f"{url}: s3://bucket/folder is wanted, with AWS_ENDPOINT_URL={server}"
-        )
+        raise InvalidLocation(f"{url}: expected s3://bucket/folder, with AWS_ENDPOINT_URL={server}")
     try:
         import fsspec
     except ImportError as error:
-        raise InvalidLocation(f"{url} is no folder; s3://… needs `pip install s3fs`") from error
+        raise InvalidLocation(f"{url} is not a folder; s3://… needs `pip install s3fs`") from error
     try:
         system, root = fsspec.url_to_fs(f"{scheme}://{rest}")
     except (ImportError, ValueError) as error:
         raise InvalidLocation(f"{url}: {error}") from error
     if not root.strip("/"):
-        raise InvalidLocation(f"{url} names no bucket: s3://bucket/folder is wanted")
+        raise InvalidLocation(f"{url} has no bucket name: expected s3://bucket/folder")
     return ObjectStorage(f"{scheme}://{rest.rstrip('/')}", system, root)
 
 
@@ -87,14 +85,14 @@ def _folder_of(url: str, rest: str | None) -> str:
     if rest is not None:
         rest = unquote(rest.removeprefix("localhost"))
         if not rest.startswith("/"):
-            raise InvalidLocation(f"{url} names another machine: file:///folder is wanted")
+            raise InvalidLocation(f"{url} refers to another host: expected file:///folder")
     try:
         path = os.path.abspath(parse_path(url if rest is None else rest))
     except ValueError as error:
-        wanted = "wanted is a folder, mounted if it is elsewhere, or s3://bucket/folder"
-        raise InvalidLocation(f"{url} is no folder on this machine: {wanted}") from error
+        wanted = "expected a local or mounted folder, or s3://bucket/folder"
+        raise InvalidLocation(f"{url} is not a folder on this machine: {wanted}") from error
     if os.path.exists(path) and not os.path.isdir(path):
-        raise InvalidLocation(f"{path} is a file: a folder is wanted")
+        raise InvalidLocation(f"{path} is a file: expected a folder")
     return path
 
 
@@ -160,8 +158,8 @@ class ObjectStorage:
         except Exception as error:
             reason = _NOISE.sub("", str(error))
             if isinstance(error, PermissionError):
-                rights = "good credentials, and rights to list, read, write and delete there"
-                reason = f"refused ({reason.rstrip('.')}); it takes {rights}"
+                rights = "valid credentials with list, read, write and delete permissions"
+                reason = f"access denied ({reason.rstrip('.')}); requires {rights}"
             elif type(error).__name__ == "NoCredentialsError":
                 reason = "no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
             raise UnreachableLocation(f"{self.url}: {reason or type(error).__name__}") from error
@@ -169,7 +167,7 @@ class ObjectStorage:
     def _check_bucket(self) -> None:
         """Raise UnreachableLocation if a "not found" can only mean the bucket."""
         if _HAS_BUCKETS.match(self.url):
-            raise UnreachableLocation(f"{self.url}: there is no such bucket") from None
+            raise UnreachableLocation(f"{self.url}: no such bucket") from None
 
     def sizes(self, folder: str = "") -> dict[str, int]:
         with self._told():

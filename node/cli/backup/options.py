@@ -28,7 +28,7 @@ def told() -> Iterator[None]:
     try:
         yield
     except FolderLocked as error:
-        raise click.ClickException(f"{error.path}: a node uses this folder") from error
+        raise click.ClickException(f"{error.path}: folder is in use by a node") from error
     except StorageError as error:
         raise click.ClickException(str(error)) from error
 
@@ -49,7 +49,7 @@ class RestorePointType(click.ParamType[RestorePoint]):
             stream, _, offset = value.partition(":")
             if STREAM_NAME.fullmatch(stream) and re.fullmatch("[0-9]{1,18}", offset, re.ASCII):
                 return RestorePoint(stream=stream, offset=int(offset))
-            self.fail(f"{error}, and no offset such as orders:1000", param, ctx)
+            self.fail(f"{error}; not an offset such as orders:1000 either", param, ctx)
         if timestamp < _EARLIEST_MS:
             self.fail(f"{value!r} is {moment_text(timestamp)}, before any backup", param, ctx)
         return RestorePoint(min(timestamp, _LATEST_MS))

@@ -32,7 +32,7 @@ def owner_option(command: Callable[P, T]) -> Callable[P, T]:
     return click.option(
         "--cluster-id",
         metavar="ID",
-        help="The cluster whose backups are meant, or how its id begins.",
+        help="Use this cluster's backups: its id, or a prefix of it.",
     )(command)
 
 
@@ -42,9 +42,9 @@ def known_owner(location: BackupLocation, beginning: str) -> str:
     found = sorted(owner for owner in owners if owner.startswith(beginning))
     if beginning in found or len(found) == 1:
         return beginning if beginning in found else found[0]
-    reason = f"several clusters' ids begin with {beginning}: {', '.join(found)}"
+    reason = f"several cluster ids begin with {beginning}: {', '.join(found)}"
     if not found:
-        there = f"; there are those of {', '.join(sorted(owners))}" if owners else ""
+        there = f"; found backups of {', '.join(sorted(owners))}" if owners else ""
         reason = f"there is no backup of cluster {beginning}{there}"
     raise BadBackup(f"{location.url}: {reason}")
 
@@ -65,9 +65,9 @@ def one_owner(location: BackupLocation) -> str:
     choices = "\n".join(f"  {owner}  {_summary(location, found)}" for owner, found in names.items())
     told = f"{location.url} has backups of {len(names)} clusters:\n{choices}"
     if not sys.stdin.isatty():
-        raise click.UsageError(f"{told}\nSay which one is meant: --cluster-id ID")
+        raise click.UsageError(f"{told}\nChoose one with --cluster-id ID")
     click.echo(told, err=True)
-    wanted: str = click.prompt("The id of the one to restore, or how it begins", err=True)
+    wanted: str = click.prompt("Id or id prefix of the cluster to restore", err=True)
     return known_owner(location, wanted.strip())
 
 
@@ -109,6 +109,6 @@ async def check_predecessors(client: AsyncClient, wanted: Collection[str]) -> No
             known.append(msgspec.json.decode(record.value or b"{}")["old_cluster_id"])
     for cluster_id in wanted:
         if cluster_id not in known:
-            told = f"it comes from {', '.join(known)}" if known else "it was never restored"
-            reason = f"--predecessor: this cluster does not come from {cluster_id}; {told}"
+            told = f"it was restored from {', '.join(known)}" if known else "it was never restored"
+            reason = f"--predecessor: this cluster was not restored from {cluster_id}; {told}"
             raise click.UsageError(reason)

@@ -83,7 +83,7 @@ def _clear(files: FileSystem, path: str) -> None:
     is_ours = BUILDING in names and FORMAT_NAME not in names
     strange = names - {BUILDING, *_PARTS} if is_ours else names
     if strange:
-        reason = f'it holds "{min(strange)}": a backup is restored into an empty folder'
+        reason = f'it contains "{min(strange)}": a restore requires an empty folder'
         raise WrongFormat(path, reason)
     for name in sorted(names - {BUILDING}):
         if name in ("checkpoint", "node"):
@@ -133,7 +133,7 @@ def contents(
     for name in backup.pieces:
         piece = Piece.parse(name)
         if piece is None:
-            raise BadBackup(f"{location.url}/{name} is nothing that a backup has")
+            raise BadBackup(f"{location.url}/{name} is not a valid backup file name")
         pieces[piece.stream, piece.segment].append((piece, name))
     segments = [
         (stream, name, _whole(sorted(pieces[stream, name]), size, f"stream {stream}, {name}"))
@@ -178,7 +178,7 @@ def _whole(pieces: Sequence[tuple[Piece, str]], size: int, what: str) -> list[st
     else:
         if end == size:
             return [name for _, name in pieces]
-    raise BadBackup(f"{what}: it lacks bytes from {end} on, of {size}")
+    raise BadBackup(f"{what}: missing data from byte {end} of {size}")
 
 
 def _read_ahead(location: BackupLocation, names: Iterable[str]) -> Iterator[bytes]:

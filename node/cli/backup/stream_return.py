@@ -151,7 +151,7 @@ class StreamReturn:
         for name, target in partitions.items():
             there = await self._client.stream(target)
             if there.high_watermark and not await self._has_batch(name, target, 0):
-                raise Occupied(f"{target} is there, with other records")
+                raise Occupied(f"{target} already exists with other records")
 
     async def _count_if_filled(self, name: str, target: str) -> int | None:
         """Return the count of records if `target` has them all, else None."""
@@ -222,7 +222,9 @@ class StreamReturn:
                     idempotency_key=self._key(name, at),
                 )
             except ConditionFailed as error:
-                reason = f"somebody else appends to {target}: stop that, delete it, and begin again"
+                reason = (
+                    f"another client is appending to {target}: stop it, delete the stream, retry"
+                )
                 raise NotBrought(reason) from error
             at += len(batch)
         offsets.passes(float("inf"), at)

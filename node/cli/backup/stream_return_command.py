@@ -32,12 +32,12 @@ if TYPE_CHECKING:
 )
 @url_argument
 @click.argument("stream")
-@click.option("target", "--as", metavar="NAME", help="The stream to make, by default STREAM.")
+@click.option("target", "--as", metavar="NAME", help="The stream to create. Default: STREAM.")
 @click.option(
     "--until",
     type=RestorePointType(),
     metavar="TIME|STREAM:OFFSET",
-    help="Take the newest backup from before.",
+    help="Use the newest backup before this point.",
 )
 @owner_option
 @server_option
@@ -52,14 +52,14 @@ async def restore_stream(
     server: str | None,
     as_json: bool,
 ) -> None:
-    """Bring a deleted STREAM back from the newest backup at URL that has it.
+    """Restore a deleted STREAM from the newest backup at URL that contains it.
 
-    With all partitions, settings and indexes, and every group goes on where it was when the backup
-    was made. Of a stream that is there and was trimmed too far, --as brings the missing records
-    back under another name. What was broken off goes on when the same is typed again.
+    Restores all partitions, settings and indexes; every group resumes from its position in the
+    backup. If the stream exists but was trimmed too far, --as restores the missing records under
+    another name. To resume an interrupted restore, run the same command again.
 
-    If the backups have several streams of that name, because it was deleted and made again, they
-    are listed, and --until has to say which one is meant.
+    If the backups contain several streams of that name, because it was deleted and recreated, they
+    are listed and you must choose one with --until.
     """
     from cute_logger.client import LeaseLost, StreamExists
 
@@ -76,8 +76,8 @@ async def restore_stream(
             names = partitions_of(state.machine.streams, stream)
             is_trimmed = identity == state.machine.streams[stream].identity
             if is_trimmed and target in (None, stream):
-                reason = f"{stream} is there, and lacks only what was trimmed"
-                raise click.UsageError(f"{reason}: --as NAME brings that back as another stream")
+                reason = f"{stream} exists and is missing only trimmed records"
+                raise click.UsageError(f"{reason}: use --as NAME to restore them as a new stream")
             target = target or stream
             partitions = {name: partition_name(target, at) for at, name in enumerate(names)}
             with byte_progress("restoring") as bar:
@@ -89,7 +89,7 @@ async def restore_stream(
                     await _create_indexes(client, state, partitions)
                     found = await returned.bring(partitions)
                 except LeaseLost as error:
-                    reason = f"{error}: stop the consumers of {target}, then type the same again"
+                    reason = f"{error}: stop the consumers of {target}, then rerun this command"
                     raise click.ClickException(reason) from error
                 except (Occupied, StreamExists) as error:
                     raise click.ClickException(
@@ -162,8 +162,8 @@ def _check_only_one(location: BackupLocation, backup: Backup, state: State, name
             for each in choices
         )
         raise click.UsageError(
-            f"{name} was deleted and made again: the backups have {len(choices)} different streams"
-            f" of that name, the newest first:\n{lines}Say which one is meant; nothing was changed"
+            f"{name} was deleted and recreated: the backups have {len(choices)} different streams"
+            f" of that name, the newest first:\n{lines}Choose one with --until; nothing was changed"
         )
 
 

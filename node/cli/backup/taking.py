@@ -133,7 +133,7 @@ class _Copy:
             if (await self._calls.cluster()).leader is not None:
                 led_at = time.monotonic()
         raise NoLeader(
-            "nobody leads, and a backup needs a leader: `cute doctor` says what is missing."
+            "no leader, and a backup needs one: run `cute doctor` to find the cause."
             " To save a node's data meanwhile, stop that node and copy its data folder"
         )
 

@@ -53,17 +53,17 @@ class Case:
     def __post_init__(self) -> None:
         least = DUE_BYTES if self.kind is Kind.TAIL else 1
         if self.value_bytes < least:
-            raise ValueError(f"value_bytes: at least {least}")
+            raise ValueError(f"value_bytes: must be at least {least}")
         for name in ("producers", "readers", "streams", "processes", "batch_bytes", "in_flight"):
             if getattr(self, name) < 1:
-                raise ValueError(f"{name}: at least 1")
+                raise ValueError(f"{name}: must be at least 1")
         if self.seconds <= 0 or self.warm_up_s < 0:
-            raise ValueError("seconds: more than 0")
+            raise ValueError("seconds: must be greater than 0")
         if self.kind in (Kind.FIXED_RATE, Kind.TAIL) and self.rate <= 0:
-            raise ValueError("rate: more than 0")
+            raise ValueError("rate: must be greater than 0")
         clients = self.readers if self.kind is Kind.CATCH_UP else self.producers
         if self.streams > clients and self.kind is not Kind.TAIL:
-            raise ValueError("streams: at most as many as there are clients")
+            raise ValueError("streams: must not exceed the number of clients")
 
     @property
     def paced_per_stream(self) -> int:

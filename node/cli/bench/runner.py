@@ -46,7 +46,7 @@ async def measure(
         if fill is not None:
             share = (await _run([fill], worker, FILL_S))[0]
             if share.errors:
-                raise WorkerFailed(f"the records to be read could not be appended: {share.error}")
+                raise WorkerFailed(f"could not append the records to read: {share.error}")
         assignments = assignments_of(case, servers, streams)
         shares = await _run(assignments, worker, case.warm_up_s + case.seconds + END_S, begins)
         return outcome_of(
@@ -117,12 +117,12 @@ async def _tell(worker: asyncio.subprocess.Process, line: str) -> None:
     try:
         await worker.stdin.drain()
     except (BrokenPipeError, ConnectionResetError):
-        raise WorkerFailed("a worker ended before it was told what to do") from None
+        raise WorkerFailed("a worker exited before it received its assignment") from None
 
 
 async def _line(worker: asyncio.subprocess.Process) -> str:
     assert worker.stdout is not None
     line = await worker.stdout.readline()
     if not line:
-        raise WorkerFailed(f"a worker ended with exit code {await worker.wait()}")
+        raise WorkerFailed(f"a worker exited with code {await worker.wait()}")
     return line.decode()

@@ -63,17 +63,17 @@ class Authority:
         try:
             found = x509.load_pem_x509_certificate(certificate)
         except ValueError as error:
-            raise ValueError("the first has no certificate in PEM format") from error
+            raise ValueError("the certificate file contains no PEM certificate") from error
         try:
             signing = load_pem_private_key(key, password=None)
         except TypeError as error:
             raise ValueError("the key has a passphrase") from error
         except (ValueError, UnsupportedAlgorithm) as error:
-            raise ValueError("the second has no key in PEM format") from error
+            raise ValueError("the key file contains no PEM key") from error
         if not isinstance(signing, ec.EllipticCurvePrivateKey):
-            raise ValueError("its key is of another kind than those that `cute certs` makes")
+            raise ValueError("expected an elliptic-curve key, as created by `cute certs`")
         if signing.public_key() != found.public_key():
-            raise ValueError("certificate and key do not belong together")
+            raise ValueError("certificate and key do not match")
         return cls(found, signing)
 
     @property

@@ -15,7 +15,7 @@ from ..positions import LocalPath, days_type
 
 @click.group(epilog="Example: cute certs init certs --node n1=10.0.0.1 --node n2=10.0.0.2")
 def certs() -> None:
-    """Make certificates that nodes speak TLS with."""
+    """Create TLS certificates for nodes."""
 
 
 @certs.command(
@@ -28,22 +28,22 @@ def certs() -> None:
     metavar="ID=HOST[,HOST]…",
     multiple=True,
     required=True,
-    help="A node, and all names and addresses that it is reached by.",
+    help="A node id with all of its host names and addresses; repeatable.",
 )
 @click.option(
     "--days",
     type=days_type(1, 3650),
     default=365,
     show_default=True,
-    help="How long the nodes' certificates hold; the CA's holds for ten years.",
+    help="Validity of the node certificates; the CA is valid for ten years.",
 )
-@click.option("--renew", is_flag=True, help="Replace the certificates that these nodes have.")
+@click.option("--renew", is_flag=True, help="Replace these nodes' existing certificates.")
 @json_option
 def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: bool) -> None:
-    """Make a certificate and a key for each node, signed by the CA in DIR.
+    """Create a certificate and key for each node, signed by the CA in DIR.
 
-    The first time it makes the CA, too. Each node needs ca.pem and its own two files. Keep
-    ca-key.pem to yourself: its holder can pose as any node. Nothing is replaced without --renew.
+    The first run also creates the CA. Each node needs ca.pem and its own two files. Keep ca-key.pem
+    secret: its holder can impersonate any node. Nothing is replaced without --renew.
     """
     from cute_logger.storage.filesystem import make_folders
 
@@ -51,7 +51,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
 
     hosts_of = dict(map(_parsed, nodes))
     if len(hosts_of) < len(nodes):
-        raise click.UsageError("--node: one id stands for two nodes")
+        raise click.UsageError("--node: duplicate node id")
     try:
         make_folders(str(folder), 0o777)
         authority, is_new = opened(folder)
@@ -59,7 +59,7 @@ def init(folder: Path, nodes: tuple[str, ...], days: int, renew: bool, as_json: 
         for node, hosts in hosts_of.items():
             path = folder / f"{node}.pem"
             if path.exists() and not renew:
-                click.echo(f"{path} is there already and stays; --renew replaces it", err=True)
+                click.echo(f"{path} already exists; use --renew to replace it", err=True)
             else:
                 files |= authority.certify(node, hosts, days)
         write(folder, files)
@@ -79,7 +79,7 @@ def _parsed(text: str) -> tuple[str, set[str]]:
     addresses = {host for host in hosts if is_address(host)}
     try:
         if node == "ca" or node.endswith("-key"):
-            raise ValueError("'ca' and '…-key' stand for other files")
+            raise ValueError("'ca' and '…-key' are reserved for other files")
         return parse_node_id(node), addresses | parse_names([*(hosts - addresses)])
     except ValueError as error:
         raise click.UsageError(f"--node {text}: {error}") from error

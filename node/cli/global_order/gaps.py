@@ -14,7 +14,7 @@ from cute_logger.client.errors import OffsetTrimmed
 ReadPages = Callable[..., AsyncGenerator[Page, None]]
 
 skip_gaps_option = click.option(
-    "skip_gaps", "--skip-gaps", is_flag=True, help="Go on after records were removed."
+    "skip_gaps", "--skip-gaps", is_flag=True, help="Skip removed records instead of failing."
 )
 
 
@@ -31,6 +31,6 @@ async def past_gaps(
             return
         except OffsetTrimmed as trimmed:
             start, options["timestamp"] = trimmed.log_start_offset, None
-            click.echo(f"removed records are skipped: {stream} now begins at {start}", err=True)
+            click.echo(f"skipping removed records: {stream} now begins at {start}", err=True)
             if options.get("order") == "desc":
                 return

@@ -146,8 +146,8 @@ async def _tell_of_search(client: AsyncClient, streams: str, until: int) -> None
     sys.stdout.buffer.flush()
     cut = (await client.read_log_page(streams, until=0, timestamp=until)).after + 1
     click.echo(
-        "cute: the search goes on among later records, since programs may have given some an"
-        f" earlier time. If none did, `--to {cut}` has the same records, sooner",
+        "cute: still searching later records, because producers may have set earlier timestamps. If"
+        f" none did, `--to {cut}` returns the same records faster",
         err=True,
     )
 

@@ -33,7 +33,7 @@ async def by_time(
     if shorter and len(shorter) == len(sources):
         raise next(iter(shorter.values()))
     for name, why in shorter.items():
-        print(f"{name} is left out: {why}", file=sys.stderr)
+        print(f"skipping {name}: {why}", file=sys.stderr)
     choose = max if is_reverse else min
     while newest:
         name = choose(newest, key=lambda name: newest[name].timestamp or 0)

@@ -33,10 +33,10 @@ ANSWER_S: Final = 2.0
 @json_option
 @on_loop
 async def doctor(server: str | None, as_json: bool) -> int:
-    """Say whether the cluster is well, and what is wrong if not, the most serious first.
+    """Check the cluster's health and list any problems, most serious first.
 
-    Exits with 0 if all is fine, with 1 if something needs attention, with 2 if nothing can be
-    appended. Each finding names the page below docs/runbooks that repairs it.
+    Exit status: 0 if healthy, 1 if something needs attention, 2 if appends are not possible. Each
+    finding names its runbook in docs/runbooks.
     """
     survey = await ask_all(urls_of(server))
     findings = diagnose(survey)

@@ -66,7 +66,7 @@ def diagnose(survey: Survey) -> list[Finding]:
     """Return what is wrong, the most serious first."""
     if not survey.views:
         tried = "; ".join(f"{url}: {reason}" for url, reason in survey.failures.items())
-        return [Finding("unreachable", f"no node answers: {tried}", _page(tried), is_down=True)]
+        return [Finding("unreachable", f"no node responds: {tried}", _page(tried), is_down=True)]
     info = survey.best()
     clusters = [*other_clusters(survey, info)]
     if info.fenced_by is not None:
@@ -104,12 +104,12 @@ def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     for cluster_id, views in others.items():
         nodes = ", ".join(sorted(views))
         reason = (
-            f"two clusters answer: {info.node} is of {info.cluster_id}, {nodes} of {cluster_id}"
+            f"two clusters respond: {info.node} is in {info.cluster_id}, {nodes} in {cluster_id}"
         )
         if cluster_id in info.replaces:
             reason += ", which it has replaced"
         if info.leader is not None and any(view.leader for view in views.values()):
-            reason += "; both take appends, at the same offsets"
+            reason += "; both accept appends at the same offsets"
         yield Finding("two_clusters", reason, "two-clusters")
     fenced = {view.node: (url, view) for url, view in survey.views.items() if view.fenced_by}
     for node, (url, view) in sorted(fenced.items()):
@@ -118,7 +118,7 @@ def other_clusters(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     told = fenced.keys() | {node for views in others.values() for node in views}
     for node, cluster_id in info.other_clusters.items():
         if node not in told and info.fenced_by is None:
-            reason = f"{node} runs as a node of another cluster, {cluster_id}"
+            reason = f"{node} belongs to another cluster, {cluster_id}"
             yield Finding("other_cluster", reason, "two-clusters", node)
 
 
@@ -134,7 +134,7 @@ def _removed_jobs(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
-    waits_for = {node.id: "does not answer" for node in info.nodes if node.http in survey.failures}
+    waits_for = {node.id: "does not respond" for node in info.nodes if node.http in survey.failures}
     for view in survey.views.values():
         waits_for |= {n: why for n, why in view.waits_for.items() if n not in _there(survey)}
     missing = "; ".join(
@@ -148,11 +148,11 @@ def _no_leader(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
         yield Finding("not_founded", reason, "first-start", is_down=True)
         return
     needed = f"{majority_of(info)} of {len(voters_of(info))} voters are needed"
-    reason = f"nobody leads: {needed}. {there} can be asked; {missing or 'no other is missing'}"
+    reason = f"no leader: {needed}. Reachable: {there}; {missing or 'no other node is missing'}"
     yield Finding("no_leader", reason, "no-leader", is_down=True)
     learners = [node.id for node in info.nodes if node.id in _there(survey)]
     if learners and not _there(survey) & {node.id for node in voters_of(info)}:
-        reason = f"no voter answers; if all are lost, {' or '.join(learners)} can take over"
+        reason = f"no voter responds; if all are lost, {' or '.join(learners)} can take over"
         yield Finding("voters_gone", reason, "site-lost")
 
 
@@ -186,15 +186,15 @@ def _page(failure: str) -> str:
 
 def _silent(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     spare = spare_count(info)
-    more = "no other may fail now" if spare <= 0 else f"{spare} more may fail"
+    more = "no further failure can be tolerated" if spare <= 0 else f"{spare} more can fail"
     for node in info.nodes:
         if not node.connected:
             seen = node.last_seen_ms
             since = "" if seen is None else f" for {about_duration(seen)}"
             page = _page(survey.failures.get(node.http or "", ""))
-            why = ": its certificate is refused" if page == "certificates" else ""
+            why = ": its certificate is rejected" if page == "certificates" else ""
             effect = more if node.role == "voter" else "it has no vote"
-            yield _of(node, "node_down", f"{node.id} is not heard{since}{why}; {effect}", page)
+            yield _of(node, "node_down", f"{node.id} is unreachable{since}{why}; {effect}", page)
 
 
 def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
@@ -203,12 +203,12 @@ def _links(survey: Survey, info: ClusterInfo) -> Iterator[Finding]:
     for node in heard.values():
         if node.http is not None and node.http in survey.failures:
             failure = survey.failures[node.http]
-            reason = f"{node.id} does not answer clients: {failure}"
+            reason = f"{node.id} does not respond to clients: {failure}"
             yield _of(node, "clients_cut_off", reason, _page(failure))
     for view in survey.views.values():
         for node in view.nodes:
             if not node.connected and node.id in heard and view.node in heard:
-                reason = f"{view.node} does not hear {node.id}, though others do"
+                reason = f"{view.node} cannot reach {node.id}, though other nodes can"
                 yield _of(node, "link_down", reason, "peer-down")
 
 
@@ -233,7 +233,7 @@ def _certificates(survey: Survey) -> Iterator[Finding]:
         left_ms = int((end - time.time()) * 1000)
         if left_ms < CERTIFICATE_SOON_MS:
             node, left = survey.views[url].node, about_duration(left_ms)
-            reason = f"the certificate of {node} ends in {left}"
+            reason = f"the certificate of {node} expires in {left}"
             yield Finding("certificate", reason, "certificates", node, url)
 
 
@@ -247,7 +247,7 @@ def _backups(info: ClusterInfo) -> Iterator[Finding]:
     elif info.oldest_record_at is not None:
         age_ms = int(now_ms - info.oldest_record_at)
         if age_ms > UNSAVED_MS:
-            reason = f"there never was a backup, and records are {about_duration(age_ms)} old"
+            reason = f"no backup has ever been taken, and records are {about_duration(age_ms)} old"
             yield Finding("no_backup", reason, "backups")
 
 
@@ -264,7 +264,9 @@ def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
     yield from _differences(info)
     for node in info.nodes:
         if node.drained:
-            reason = f"{node.id} leads no more until `cute cluster undrain {node.id}`"
+            reason = (
+                f"{node.id} is drained and will not lead until `cute cluster undrain {node.id}`"
+            )
             yield _of(node, "drained", reason, "upgrade")
 
 
@@ -275,7 +277,7 @@ _Found: TypeAlias = tuple[str, str, str] | None
 def _damage(node: NodeInfo) -> _Found:
     if not node.damaged_places:
         return None
-    reason = f"{node.id} has {node.damaged_places} damaged places, and repairs them"
+    reason = f"{node.id} has {node.damaged_places} damaged ranges and is repairing them"
     return "damage", reason, "damaged-files"
 
 
@@ -283,7 +285,7 @@ def _disk_soon(node: NodeInfo) -> _Found:
     if node.disk_full_in_ms is None or node.disk_full_in_ms > DISK_SOON_MS:
         return None
     when = about_duration(node.disk_full_in_ms)
-    reason = f"the disk of {node.id} is full in {when}: it has filled steadily for hours"
+    reason = f"the disk of {node.id} will be full in {when}: usage has grown steadily for hours"
     return "disk_soon", reason, "disk-short"
 
 
@@ -300,13 +302,13 @@ def _behind(node: NodeInfo) -> _Found:
     if node.behind_ms is None or node.behind_ms <= BEHIND_MS:
         return None
     lacks = f"{about_duration(node.behind_ms)} of appends, {about_size(node.behind_bytes or 0)}"
-    return "behind", f"{node.id} lacks the last {lacks}", "slow" if node.connected else "peer-down"
+    return "behind", f"{node.id} is behind by {lacks}", "slow" if node.connected else "peer-down"
 
 
 def _slow_disk(node: NodeInfo) -> _Found:
     if node.fsync_p99_ms is None or node.fsync_p99_ms <= FSYNC_SLOW_MS:
         return None
-    reason = f"one in a hundred fsyncs of {node.id} takes {node.fsync_p99_ms:.0f} ms"
+    reason = f"the p99 fsync latency of {node.id} is {node.fsync_p99_ms:.0f} ms"
     return "slow_disk", reason, "slow"
 
 
@@ -315,7 +317,7 @@ def _slow_network(info: ClusterInfo, node: NodeInfo) -> _Found:
         return None
     if not {info.node, node.id} <= {voter.id for voter in voters_of(info)}:
         return None  # no append waits for a learner, which may be far away on purpose
-    return "slow_network", f"{node.id} answers after {node.round_trip_ms:.0f} ms", "slow"
+    return "slow_network", f"the round trip to {node.id} takes {node.round_trip_ms:.0f} ms", "slow"
 
 
 def _few_files(node: NodeInfo) -> _Found:
@@ -325,7 +327,7 @@ def _few_files(node: NodeInfo) -> _Found:
     if used > FILES_USED_MAX * limit:
         return "files_used", f"{node.id} has {used} of {limit} allowed files open", "open-files"
     if limit < FILES_MIN:
-        return "few_files", f"{node.id} may open {limit} files only", "settings"
+        return "few_files", f"{node.id} has an open file limit of only {limit}", "settings"
     return None
 
 
@@ -340,9 +342,7 @@ def _differences(info: ClusterInfo) -> Iterator[Finding]:
         if len(set(values.values())) > 1:
             write = about_size if name == "disk_reserve" else about_duration
             told = ", ".join(f"{node} {write(value)}" for node, value in values.items())
-            yield Finding(
-                "settings_differ", f"{name} is not the same everywhere: {told}", "settings"
-            )
+            yield Finding("settings_differ", f"{name} differs between nodes: {told}", "settings")
 
 
 def _of(node: NodeInfo, code: str, reason: str, runbook: str, is_down: bool = False) -> Finding:

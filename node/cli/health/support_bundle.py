@@ -41,24 +41,25 @@ ANSWER_S: Final = 5.0
     "--log",
     type=LocalPath(exists=True, dir_okay=False),
     multiple=True,
-    help="A node's log; repeatable. Else that of the service `cute` on this machine.",
+    help="A node's log file; repeatable. Default: the journal of the local `cute` service.",
 )
 @click.option(
     "configs",
     "--config",
     type=LocalPath(exists=True, dir_okay=False),
     multiple=True,
-    help="A node's settings; repeatable.",
+    help="A node's configuration file; repeatable.",
 )
 @server_option
 @on_loop
 async def support_bundle(
     file: str | None, logs: tuple[str, ...], configs: tuple[str, ...], server: str | None
 ) -> None:
-    """Write logs, status, metrics and settings to FILE (.tar.gz), to send to whoever helps you.
+    """Write logs, status, metrics and settings to FILE (.tar.gz) for troubleshooting.
 
-    It holds no records, and no secrets: of settings, only those that a node has, and files are
-    named, not read. Stream names are in it. Run it on each machine for the log of its node.
+    The bundle contains no records and no secrets: only known settings are included, and files that
+    they name are not read. It does contain stream names. Run it on each machine to collect that
+    node's log.
     """
     survey = await ask_all(urls_of(server))
     found: dict[str, bytes] = {
@@ -125,7 +126,7 @@ def _end_of(path: str) -> bytes:
 async def _journal() -> bytes:
     program = shutil.which("journalctl")
     if program is None:
-        return b"there is no journal here: name the logs with --log\n"
+        return b"journalctl not found: pass log files with --log\n"
     command = (program, "--unit", "cute*", "--no-pager", "--lines", "50000")
     process = await asyncio.create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
     return (await process.communicate())[0][-LOG_BYTES_MAX:]

@@ -38,17 +38,17 @@ from .words import Words, described, items_of, values_of
 @stream_argument
 @click.argument("index", metavar="INDEX|INDEX=VALUE")
 @click.argument("terms", nargs=-1, metavar="[[or] INDEX=VALUE]...")
-@click.option("--eq", help="Records with this value, by offset.")
-@click.option("--ge", help="Records with this value or a larger one, by value.")
-@click.option("--lt", help="Records with a smaller value, by value.")
-@click.option("--prefix", help="Records with a text that begins like this, by value.")
+@click.option("--eq", help="Records with this value, in offset order.")
+@click.option("--ge", help="Records with this value or a larger one, in value order.")
+@click.option("--lt", help="Records with a smaller value, in value order.")
+@click.option("--prefix", help="Records with this text prefix, in value order.")
 @click.option(
     "start",
     "--from",
     "--since",
     type=PositionType(),
     metavar="TIME",
-    help="Not older than a time: -10m, 09:00.",
+    help="Only records at or after a time: -10m, 09:00.",
 )
 @click.option(
     "stop",
@@ -58,8 +58,12 @@ from .words import Words, described, items_of, values_of
     metavar="TIME",
     help="Only records older than a time.",
 )
-@click.option("--after", metavar="OFFSET", type=click.IntRange(min=-1), help="Only after it.")
-@click.option("is_text", "--text", is_flag=True, help="Terms are literal, also 4711 and quotes.")
+@click.option(
+    "--after", metavar="OFFSET", type=click.IntRange(min=-1), help="Only after this offset."
+)
+@click.option(
+    "is_text", "--text", is_flag=True, help="Treat terms as literal text, even numbers and quotes."
+)
 @click.option("is_descending", "--desc", is_flag=True, help="Newest first, or largest first.")
 @click.option("count_max", "--max", type=click.IntRange(min=0), help="At most this many records.")
 @consistency_option
@@ -86,13 +90,14 @@ async def search(
     as_json: bool,
     server: str | None,
 ) -> None:
-    """Print the records of STREAM that INDEX finds, or that match a query.
+    """Print the records of STREAM that match a search of INDEX, or a query.
 
-    A query is terms INDEX=VALUE, which a record has to meet all; `or` begins another such group.
-    INDEX=A,B takes either value, INDEX='"A,B"' the text with its comma.
+    A query is a group of INDEX=VALUE terms that must all match; `or` starts another group.
+    INDEX=A,B matches either value; INDEX='"A,B"' matches the text including its comma.
 
-    On a value: index a term is a number, true, false or null if it says so in JSON; '"5"' is the
-    text 5, as 5 is with --text. With --text, quotes and commas are part of the text.
+    On a value: index, a term that is a JSON number, true, false or null is matched as such. To
+    match the text 5, write '"5"', or 5 with --text. With --text, quotes and commas are part of the
+    text.
     """
     render = FORMATS["json" if as_json else form]
     bounds = {"after": after, "from_time": _ms("--from", start), "to_time": _ms("--to", stop)}
@@ -103,16 +108,16 @@ async def search(
     }
     if terms or "=" in index or any(bound is not None for bound in bounds.values()):
         if not ge is lt is prefix is None:
-            raise click.UsageError("--ge, --lt and --prefix go with one INDEX, and no other bound")
+            raise click.UsageError("--ge, --lt and --prefix require one INDEX and no other bound")
         if eq is not None and (terms or "=" in index):
-            raise click.UsageError("--eq goes with one INDEX; in a query write INDEX=VALUE")
+            raise click.UsageError("--eq requires a single INDEX; in a query write INDEX=VALUE")
         words = items_of([index, *terms]) if eq is None else [[(index, eq)]]
         read = partial(values_of, is_text=is_text, is_list=eq is None)
         async with reaching(IndexCalls, server) as client:
             await _by_query(client, stream, words, read, render, count_max, options | bounds)
         return
     if eq is ge is lt is prefix is None:
-        raise click.UsageError("--eq is wanted, or --ge, --lt, --prefix, or INDEX=VALUE")
+        raise click.UsageError("specify --eq, --ge, --lt, --prefix, or INDEX=VALUE")
     async with reaching(IndexCalls, server) as client:
         is_quoted = is_text and (await client.index(stream, index)).on.startswith("value:")
         term = _quoted if is_quoted else TypedTerm
@@ -134,7 +139,7 @@ async def search(
             is_json = on.startswith("value:") and not is_text
             if is_json or not count:
                 asked = _described({"": eq, "from ": ge, "below ": lt}, prefix, is_json)
-                have = "these have" if count else "no record has"
+                have = "these records have" if count else "no record has"
                 print(f"{have} {asked} in {on}", file=sys.stderr)
 
 
@@ -165,7 +170,7 @@ async def _by_query(
         count = await print_all(render, ((None, page.records) async for page in pages), count_max)
     values = [value for item in items for _, some in item for value in some]
     if count and not all(isinstance(value, str | bytes) for value in values):
-        print(f"these have {described(items, sources)}", file=sys.stderr)
+        print(f"these records have {described(items, sources)}", file=sys.stderr)
     elif count_max != 0 and not count:
         is_bounded = any(options[name] is not None for name in ("after", "from_time", "to_time"))
         where = " in that range" if is_bounded else ""
@@ -196,7 +201,7 @@ def _named(term: str, is_json: bool) -> str:
     except ValueError:
         said = term
     if said is None or isinstance(said, int | float):
-        return f"{'the number ' if type(said) in (int, float) else ''}{term} (--text: the text)"
+        return f"{'the number ' if type(said) in (int, float) else ''}{term} (for text, use --text)"
     text = said if isinstance(said, str) else term
     return f"the text {json.dumps(text, ensure_ascii=False)}"
 
@@ -205,7 +210,10 @@ def _named(term: str, is_json: bool) -> str:
 @stream_argument
 @click.argument("key")
 @click.option(
-    "--as-of", metavar="OFFSET", type=click.IntRange(min=0), help="The newest at or below it."
+    "--as-of",
+    metavar="OFFSET",
+    type=click.IntRange(min=0),
+    help="The newest record at or below this offset.",
 )
 @consistency_option
 @format_option
@@ -221,10 +229,10 @@ async def get(
     as_json: bool,
     server: str | None,
 ) -> None:
-    """Print the newest record of KEY in STREAM; fails if there is none, or it is a tombstone.
+    """Print the newest record of KEY in STREAM. Fails if there is none or it is a tombstone.
 
-    Of several partitions that is the newest by time. --as-of is an offset of the first one, unless
-    STREAM names another: clicks@1.
+    With several partitions, the newest is chosen by timestamp. --as-of is an offset in the first
+    partition, unless STREAM names another, such as clicks@1.
     """
     async with connected(server) as client:
         names = [] if as_of is not None else await partitions_of(client, stream)

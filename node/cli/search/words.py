@@ -30,9 +30,9 @@ def items_of(words: Sequence[str]) -> Words:
         elif word.lower() == "or":
             items.append([])
         elif word.lower() != "and":
-            raise click.UsageError(f"{word!r} is neither INDEX=VALUE nor the word `or`")
+            raise click.UsageError(f"expected INDEX=VALUE or the word `or`, got {word!r}")
     if not all(items):
-        raise click.UsageError("`or` stands between terms such as INDEX=VALUE")
+        raise click.UsageError("`or` must be between terms such as INDEX=VALUE")
     return items
 
 
@@ -81,4 +81,4 @@ def _shown(value: TermValue) -> str:
     shown = json.dumps(value, ensure_ascii=False, default=repr)
     if isinstance(value, str | bytes):
         return shown
-    return f"{'the number ' if type(value) in (int, float) else ''}{shown} (--text: the text)"
+    return f"{'the number ' if type(value) in (int, float) else ''}{shown} (for text, use --text)"

@@ -34,8 +34,10 @@ class Fields:
         try:
             fields = _OBJECT.decode(line)
         except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
-            hint = "; --rows takes CSV, arrays and laid-out JSON" if self._unit == "line" else ""
-            raise click.ClickException(f"{place} is no JSON object{hint}") from error
+            hint = (
+                "; use --rows for CSV, arrays and multi-line JSON" if self._unit == "line" else ""
+            )
+            raise click.ClickException(f"{place} is not a JSON object{hint}") from error
         try:
             return Record(line, self._key(fields, place), timestamp=self._time(fields))
         except (ValueError, msgspec.DecodeError) as error:
@@ -57,9 +59,9 @@ class Fields:
         is_number = text.strip().isdigit()
         if is_number and looks_like_seconds(ms):
             ms *= 1000
-            self._tell("seconds", f"{text} is taken for seconds: {moment_text(ms)}")
+            self._tell("seconds", f"{text} is read as seconds: {moment_text(ms)}")
         elif ms < _MS_MIN:
-            raise ValueError(f"{shown(text)} is in early 1970 or before: write 2026-01-31 12:00")
+            raise ValueError(f"{shown(text)} is in early 1970 or before: expected 2026-01-31 12:00")
         elif not (is_number or "zone" in self._told or has_zone(text)):
             self._tell("zone", f"times without a zone are local: {text} is {moment_text(ms)}")
         return ms

@@ -63,14 +63,14 @@ class Importing:
             yield
         except BaseException:
             if self.count:
-                told = f"at least {self.count} records are in; the same input again, from its"
-                told += " beginning, goes on behind the last one"
+                told = f"at least {self.count} records were imported; to resume, run the"
+                told += " import again with the same, complete input"
                 click.echo(f"cute: {told}", err=True)
             raise
         if 0 < self._source_count < len(self._partitions):
             self._tell_of_counts(
                 f"the input has records for the first {self._source_count} only. If its source had"
-                " fewer partitions, Kafka's clients will put some keys elsewhere"
+                " fewer partitions, Kafka clients will map some keys to other partitions"
             )
 
     @property
@@ -110,7 +110,7 @@ class Importing:
             rule = "all others" if count == 1 else f"partition N to N modulo {count}"
             self._tell_of_counts(
                 f"the input has more: its partition {number} goes to {name}, and likewise {rule}."
-                " To keep them apart, import into a stream made with `cute stream create NAME"
+                " To keep them apart, import into a stream created with `cute stream create NAME"
                 " --partitions N`"
             )
         self._source_count = max(self._source_count, number + 1)
@@ -216,14 +216,14 @@ def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
             _take_texts(shape, line)
         said = json.dumps(shape, ensure_ascii=False).encode() + b"\n"
     except json.JSONDecodeError as error:
-        raise NoRecord(f"its JSON has a mistake at character {error.pos + 1}") from error
+        raise NoRecord(f"invalid JSON at character {error.pos + 1}") from error
     except (UnicodeError, RecursionError, msgspec.DecodeError) as error:
-        raise NoRecord("it has half a character, or is neither UTF-8 nor JSON") from error
+        raise NoRecord("unpaired surrogate, invalid UTF-8 or invalid JSON") from error
     if not isinstance(shape, dict):
-        raise NoRecord("an object is wanted")
+        raise NoRecord("expected a JSON object")
     strange = shape.keys() - FIELDS
     if strange or not shape.keys() & {"value", "value_b64"}:
-        raise NoRecord(f"{min(strange)} is unknown" if strange else "it has no value")
+        raise NoRecord(f"unknown field {min(strange)}" if strange else "missing value")
     source = shape["stream"] if isinstance(shape.get("stream"), str) else None
     try:
         if isinstance(shape.get("timestamp"), str):
@@ -234,7 +234,7 @@ def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
         # With its offset it stays a copy, whose headers the client leaves as they are.
         return msgspec.structs.replace(record_of(given), offset=given.offset), said, source
     except MalformedAnswer as error:
-        reasons = {binascii.Error: "it has no good base64", AttributeError: "headers are an object"}
+        reasons = {binascii.Error: "invalid base64", AttributeError: "headers must be an object"}
         raise NoRecord(reasons.get(type(error.__cause__), str(error.__cause__))) from error
     except (TypeError, ValueError) as error:
         raise NoRecord(str(error)) from error
@@ -254,5 +254,5 @@ def _check_time(ms: object) -> None:
     Called only for records without an offset: the others come from a stream, with their times.
     """
     if isinstance(ms, int) and is_doubtful(ms):
-        wanted = 'ms since 1970 are wanted, or seconds as "@1735045200"'
+        wanted = 'expected ms since 1970, or seconds as "@1735045200"'
         raise ValueError(f"timestamp {ms} is {moment_text(ms)}: {wanted}")

@@ -64,16 +64,16 @@ class LineRecords:
             self._tell_of_rows(lines)
             undone = [*self.forms, *(["Windows line ends"] if self._is_windows else [])]
             if undone:
-                _say(f"records are without what the input has: {', '.join(undone)}; --raw keeps it")
+                _say(f"removed from the input: {', '.join(undone)}; use --raw to keep every byte")
         if self._is_windows:
             lines = [line.removesuffix(b"\r") for line in lines]
         if not self._has_return and b"\r" in b"\n".join(lines):  # ten times as fast as each line
             self._has_return = True
             odd = next(index for index, line in enumerate(lines) if b"\r" in line)
-            _say(f"line {self._count + odd + 1} has a carriage return, and so has its record")
+            _say(f"line {self._count + odd + 1} has a carriage return, which its record keeps")
         if self._tells_empty and b"" in lines:
             self._tells_empty = False
-            _say(f"line {self._count + lines.index(b'') + 1} is empty, and so is its record")
+            _say(f"line {self._count + lines.index(b'') + 1} is empty and becomes an empty record")
         return lines
 
     def _tell_of_rows(self, lines: list[bytes]) -> None:
@@ -84,7 +84,8 @@ class LineRecords:
         if is_csv and self._separator is None:
             command = f"{retyped(self._file, [])} --rows"
             _say(
-                f"this looks like CSV. A record is a line of it; for one of each row:\n  {command}"
+                "this looks like CSV. Each line becomes a record; to parse rows instead:\n "
+                f" {command}"
             )
 
     def _split(self, lines: list[bytes], separator: bytes) -> list[Record | bytes | str]:
@@ -106,9 +107,9 @@ def separator_of(text: str) -> bytes:
     """Return what `--key-sep` names: shells pass \\t as two characters. Raises click.UsageError."""
     separator = os.fsencode(_ESCAPE.sub(lambda found: _unescaped(found[0]), text))
     if not separator:
-        raise click.UsageError("--key-sep: at least one character is needed")
+        raise click.UsageError("--key-sep: must not be empty")
     if b"\n" in separator:
-        raise click.UsageError("--key-sep: a newline ends the record, it cannot be within one")
+        raise click.UsageError("--key-sep: must not contain a newline, which ends the record")
     return separator
 
 

@@ -38,11 +38,11 @@ _UNDOES = {"gzip": "zcat", "UTF-16": "iconv -f utf-16 -t utf-8"}
 @server_option
 @on_loop
 async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
-    """Print all records of STREAM as lines of JSON, which `cute import` takes.
+    """Print all records of STREAM as JSON Lines, the input format of `cute import`.
 
-    They have offset, key, value, headers and time. Of a stream with several partitions one comes
-    after the other, and lines name theirs. A pattern such as 'orders-*' exports many streams in the
-    order of their commits, and lines name their stream and Raft index.
+    Each line has the offset, key, value, headers and timestamp. Partitions are printed one after
+    another, and each line names its partition. A pattern such as 'orders-*' exports several streams
+    in commit order, and each line names its stream and Raft index.
     """
     exported = 0
     async with connected(server) as client:
@@ -74,11 +74,11 @@ async def export(stream: str, skip_gaps: bool, server: str | None) -> None:
 @json_option
 @on_loop
 async def import_(stream: str, file: str, is_rows: bool, server: str | None, as_json: bool) -> None:
-    """Append the records in FILE (or stdin), as `cute export` prints them, to STREAM.
+    """Append the records in FILE (or stdin), in the format of `cute export`, to STREAM.
 
-    They keep key, value, headers and time, and get new offsets. After an import that was broken
-    off give the same command again: what is in already is not appended twice, as long as the
-    stream remembers idempotency keys (a day: dedupe.window.ms).
+    Records keep their key, value, headers and timestamp, and get new offsets. To resume an
+    interrupted import, run the same command again: records already imported are skipped, as long as
+    the stream retains their idempotency keys (dedupe.window.ms, one day by default).
 
     A line that names a partition goes to the partition of STREAM with the same number.
     """
@@ -121,7 +121,7 @@ async def _add(
     try:
         await importing.add(line)
     except NoRecord as error:
-        told = f"{'row' if is_rows else 'line'} {number} is no record: "
+        told = f"{'row' if is_rows else 'line'} {number} is not a record: "
         form = form_of(line, is_first=is_first, text=b"\n".join(text))
         if form is None:
             raise click.ClickException(f"{told}{error}") from error
@@ -135,7 +135,7 @@ async def _add(
         command += " --rows" if form.is_rows else ""
         what = "its records" if form.command == "import" else "each value"
         if form.command == "produce" and form != PLAIN_TEXT:
-            what += ", without a key and with the present time unless you add --key-field NAME"
+            what += ", without a key and with the current time unless you add --key-field NAME"
             what += " --time-field NAME"
-        told += f"{form.name}. This appends {what}:\n  {command}"
+        told += f"{form.name}. To append {what}:\n  {command}"
         raise click.ClickException(told) from error

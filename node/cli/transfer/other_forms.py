@@ -27,30 +27,30 @@ FIELDS: Final = frozenset(
 
 _OBJECTS: Final = {
     frozenset({"topic", "partition", "payload"}): Form(
-        "it is what kcat -J prints",
+        "it is kcat -J output",
         "jq -c '{key, value: .payload, timestamp: .ts, header_list:"
         " [.headers // [] | range(0; length; 2) as $i | .[$i:$i + 2]]}'",
     ),
     frozenset({"__REALTIME_TIMESTAMP"}): Form(
-        "it is an entry of the journal",
+        "it is a systemd journal entry",
         "jq -c '{value: tojson, timestamp: (.__REALTIME_TIMESTAMP | tonumber / 1000 | floor)}'",
     ),
     frozenset({"log", "time"}): Form(
-        "it is a line of a container's log",
+        "it is a container log line",
         """jq -c '{value: (.log | rtrimstr("\\n")), timestamp: .time}'""",
     ),
-    frozenset({"records"}): Form("it is an answer of the HTTP API", "jq -c '.records[]'"),
+    frozenset({"records"}): Form("it is an HTTP API response", "jq -c '.records[]'"),
 }
 """Forms by the fields that identify them."""
 PLAIN_TEXT: Final = Form("it is plain text", command="produce")
 _OTHER_OBJECT: Final = Form("it is an object with other fields", command="produce")
-_LAID_OUT: Final = Form("it is JSON, but not one object a line", is_rows=True)
-_NOT_UTF8: Final = Form("it is not UTF-8, but perhaps what Windows saves", is_rows=True)
-_ARRAY: Final = Form("it is an array, and an object is wanted", is_rows=True)
+_LAID_OUT: Final = Form("it is JSON, but not one object per line", is_rows=True)
+_NOT_UTF8: Final = Form("it is not UTF-8 (perhaps windows-1252)", is_rows=True)
+_ARRAY: Final = Form("it is an array, not an object", is_rows=True)
 
 _CONTAINER_LINE: Final = re.compile(rb"[0-9]{4}-[0-9-]{5}T\S+ (stdout|stderr) [FP] ")
 _CONTAINER_TEXT: Final = Form(
-    "it is a line of a container's log",
+    "it is a container log line",
     r"""jq -Rc 'capture("^(?<timestamp>\\S+) (?:stdout|stderr) [FP] (?<value>.*)")'""",
 )
 

@@ -23,8 +23,8 @@ rows_option = click.option(
     "is_rows",
     "--rows",
     is_flag=True,
-    help="Take each row of CSV, whose first line names the columns, or each value of JSON, also of"
-    " an array or laid out, for a line of JSON.",
+    help="Convert each CSV row (the first line names the columns) or each JSON value (including"
+    " array elements and multi-line JSON) to one line of JSON.",
 )
 
 _SEPARATORS: Final = ",;\t|"
@@ -92,7 +92,7 @@ def _save(source: int, saved: IO[bytes]) -> str:
                 decoder.decode(chunk, final=not chunk)
             except UnicodeDecodeError:
                 encoding = "cp1252"
-                click.echo("cute: the input is not UTF-8, and taken for windows-1252", err=True)
+                click.echo("cute: the input is not UTF-8; reading it as windows-1252", err=True)
     saved.seek(0)
     return encoding
 
@@ -126,9 +126,7 @@ def _values(text: IO[str]) -> Iterator[str]:
         elif is_all and not sign and not is_array:
             return
         elif is_all or len(part) - at > LINE_BYTES_MAX:
-            reason = (
-                "is no JSON, or longer than 16 MiB" if sign else "is missing: the array is open"
-            )
+            reason = "is invalid JSON or exceeds 16 MiB" if sign else "is missing: unclosed array"
             raise click.ClickException(f"value {count + 1} {reason}")
         else:
             more = text.read(max(CHUNK_BYTES, len(part) - at))
@@ -148,12 +146,12 @@ def _csv_rows(text: IO[str]) -> Iterator[str]:
         heading = next(rows, [])
         names = [name or f"column {number}" for number, name in enumerate(heading, 1)]
         if twice := [name for name in names if names.count(name) > 1]:
-            raise click.ClickException(f"two columns have the name {twice[0]!r}: rename one")
+            raise click.ClickException(f"duplicate column name {twice[0]!r}: rename one")
         for row in rows:
             if len(row) > len(names):
                 told = f"the row that ends in line {rows.line_num} has {len(row)} fields"
-                raise click.ClickException(f"{told}, and the first line names {len(names)}")
+                raise click.ClickException(f"{told}, but the header has {len(names)}")
             if any(row):  # Excel saves rows that were once used as `;;;`
                 yield json.dumps(dict(zip(names, row, strict=False)), ensure_ascii=False)
     except csv.Error as error:
-        raise click.ClickException(f"line {rows.line_num} is no CSV: {error}") from error
+        raise click.ClickException(f"line {rows.line_num} is not valid CSV: {error}") from error

@@ -38,7 +38,7 @@ async def test_a_second_run_keeps_what_there_is_unless_told_to_renew(tmp_path) -
     before = contents(tmp_path)
     added = await cute_here("certs", "init", str(tmp_path), *NODES, "--node", "n3=10.0.0.3")
     assert added.code == 0
-    assert "n1.pem is there already and stays" in added.stderr
+    assert "n1.pem already exists" in added.stderr
     Certificates(files_of(tmp_path, "n3"), "n3", "10.0.0.3")
     after = contents(tmp_path)
     assert before.items() <= after.items()

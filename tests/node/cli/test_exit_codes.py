@@ -39,14 +39,14 @@ async def test_who_has_to_say_who_they_are_hear_how(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(401, "unauthenticated")]
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\n")
     assert done.code == 1
-    assert "--token-file FILE, or CUTE_TOKEN" in done.stderr
+    assert "--token-file FILE or CUTE_TOKEN" in done.stderr
 
 
 async def test_an_unknown_outcome_is_3(node: ScriptedNode) -> None:
     node.plays = [Plays.hang_up(carry_out=False), Plays.refuse(409, "producer_expired")]
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\n")
     assert done.code == 3
-    assert "0 records are certainly in; 0 were refused, of 1 the outcome is unknown" in done.stderr
+    assert "0 records acknowledged; 0 refused, 1 with unknown outcome" in done.stderr
 
 
 async def test_a_doctor_that_finds_no_leader_is_2_and_says_what_to_read(node: ScriptedNode) -> None:

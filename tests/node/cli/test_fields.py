@@ -20,7 +20,7 @@ FIELDS = ("--key-field", "id", "--time-field", "at")
     [
         (b'{"id": "c\\u00fc", "at": "2026-01-31T12:00:00Z"}', "cü".encode(), ""),
         (b'{"id": 12345678901234567891, "at": %d}' % NOON, b"12345678901234567891", ""),
-        (b'{"id": "7", "at": 1769860800}', b"7", "1769860800 is taken for seconds"),
+        (b'{"id": "7", "at": 1769860800}', b"7", "1769860800 is read as seconds"),
         (b'{"id": null, "at": "@1769860800"}', None, "id is empty in line 1"),
     ],
 )
@@ -37,8 +37,8 @@ def test_fields_become_key_and_time(
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b"id;at", "line 3 is no JSON object; --rows"),
-        (b"[1]", "is no JSON object"),
+        (b"id;at", "line 3 is not a JSON object; use --rows"),
+        (b"[1]", "is not a JSON object"),
         (b'{"ID": 1}', "unknown field 'id': the nearest known one is 'ID'"),
         (b'{"id": 1}', "unknown field 'at'"),
         (b'{"id": 1, "at": null}', "is not a valid time"),
@@ -72,7 +72,7 @@ async def test_the_hint_of_import_leads_to_key_and_time(url: str) -> None:
         found = [(each.key, each.timestamp) for each in await log.read("s")]
         assert found == [(b"c7", NOON), (b"8", NOON)]
         cut = await cute_here(*command, "--json", stdin=(line + b"\n") * 10_000 + b"soon\n")
-        assert (cut.code, "line 10001 is no JSON object" in cut.stderr) == (1, True)
+        assert (cut.code, "line 10001 is not a JSON object" in cut.stderr) == (1, True)
         told = json.loads(cut.stdout)
         appended = (await log.stream("s")).high_watermark - 2
         assert told["count"] <= appended <= told["count"] + told.get("unknown", 0)

@@ -44,7 +44,7 @@ async def test_groups_that_nobody_needs_are_removed_together(url: str) -> None:
         lease = await log.lease("console-3", "s", ttl_ms=60_000)
         done = await cute_here("group", "rm", "console-*", "--json", *server)
         assert (done.code, json.loads(done.stdout)) == (1, {"deleted": ["console-1", "console-2"]})
-        assert "console-3 stays" in done.stderr
+        assert "console-3 was not deleted" in done.stderr
         await log.release_lease(lease)
         done = await cute_here("group", "rm", "*", "--idle", "1ms", *server)
         assert done.stdout == b"2 groups deleted\n"

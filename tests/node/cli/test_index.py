@@ -18,11 +18,11 @@ async def test_records_are_found_by_value_and_key(url: str) -> None:
     assert listed.stdout.startswith(b"n\tbtree\tvalue:/n\t")
     found = await cute_here("search", "s", "n", "--eq", "3", "--format", "json", *server)
     assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == [1, 2]
-    assert found.stderr == "these have the number 3 (--text: the text) in value:/n\n"
+    assert found.stderr == "these records have the number 3 (for text, use --text) in value:/n\n"
     found = await cute_here("search", "s", "n", "--ge", "0", "--desc", "--max", "1", *server)
     assert found.stdout == b'{"n": 5}\n'
     found = await cute_here("search", "s", "n", "--eq", "7", *server)
-    assert found.stderr == "no record has the number 7 (--text: the text) in value:/n\n"
+    assert found.stderr == "no record has the number 7 (for text, use --text) in value:/n\n"
     found = await cute_here("search", "s", "n", "--eq", "3", "--text", *server)
     assert (found.stdout, found.stderr) == (b"", 'no record has the text "3" in value:/n\n')
     taken = await cute_here("index", "create", "s", "n", "key", *server)
@@ -77,11 +77,13 @@ async def test_records_are_found_by_query_and_time(url: str) -> None:
         assert [json.loads(line)["offset"] for line in found.stdout.splitlines()] == offsets, words
     found = await cute_here("search", "s", "code=7,x", "tag=7", *server)
     assert found.stderr == (
-        'no record has the number 7 (--text: the text) or "x" in value:/code,'
+        'no record has the number 7 (for text, use --text) or "x" in value:/code,'
         ' and "7" in header:tags[]\n'
     )
     found = await cute_here("search", "s", "code=500", *server)
-    assert found.stderr == "these have the number 500 (--text: the text) in value:/code\n"
+    assert (
+        found.stderr == "these records have the number 500 (for text, use --text) in value:/code\n"
+    )
     assert not (await cute_here("search", "s", "code=500", "--text", *server)).stderr
     assert (await cute_here("search", "s", "nope=1", *server)).code == 1
 

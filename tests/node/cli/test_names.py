@@ -70,7 +70,7 @@ async def test_a_missing_stream_is_told_with_the_command_that_makes_it(node: Scr
 async def test_backups_in_a_folder_that_is_missing_are_no_empty_list(tmp_path: Path) -> None:
     assert (await cute_here("backup", "ls", str(tmp_path))).code == 0
     missing = await cute_here("backup", "ls", str(tmp_path / "nowhere"))
-    assert (missing.code, "there is no folder" in missing.stderr) == (1, True)
+    assert (missing.code, "no such folder" in missing.stderr) == (1, True)
 
 
 async def test_a_shell_completes_streams(node: ScriptedNode) -> None:

@@ -22,7 +22,7 @@ NOON = 1_769_860_800_000
     ("name", "saved", "record"),
     [
         ("array", b'[\n{"value": "a"}\n]\n', Record(b"a")),
-        ("not one object a line", b'{\n  "value": "a"\n}\n', Record(b"a")),
+        ("not one object per line", b'{\n  "value": "a"\n}\n', Record(b"a")),
         (
             "kcat",
             b'{"topic":"s","partition":0,"offset":7,"tstype":"create","ts":%d,"broker":1,'
@@ -107,13 +107,13 @@ def test_a_record_with_a_mistake_is_no_other_form(line: bytes) -> None:
 @pytest.mark.parametrize(
     ("line", "reason"),
     [
-        (b'{"value": "v",}', "a mistake at character 15"),
-        (b'{"value": "v", "headers": [1]}', "headers are an object"),
-        (b'{"value_b64": "a"}', "no good base64"),
+        (b'{"value": "v",}', "invalid JSON at character 15"),
+        (b'{"value": "v", "headers": [1]}', "headers must be an object"),
+        (b'{"value_b64": "a"}', "invalid base64"),
         (b'{"value": "v", "headers": {"n": 1}}', "headers: expected str names and values"),
         (b'{"value": "v", "timestamp": "2026-01-31 12:00"}', "has no time zone"),
-        (b'{"value": "\\ud800"}', "half a character"),
-        (b"[" * 100_000, "neither UTF-8 nor JSON"),
+        (b'{"value": "\\ud800"}', "unpaired surrogate"),
+        (b"[" * 100_000, "invalid UTF-8 or invalid JSON"),
     ],
 )
 def test_a_mistake_is_named(line: bytes, reason: str) -> None:

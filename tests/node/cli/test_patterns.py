@@ -100,7 +100,7 @@ async def test_a_time_chooses_records_by_theirs_wherever_they_are(url: str, monk
         assert done.stdout.decode().split() == wanted.split(), words
     monkeypatch.setattr(order_log, "LATER_RECORDS_TOLD", 1)
     done = await cute_here("read", "o-*", "--to", "yesterday", "--server", url)
-    assert done.stderr.count("the search goes on") == 1
+    assert done.stderr.count("still searching") == 1
 
 
 async def test_a_tail_from_a_time_leaves_out_only_what_was_there_and_is_older(url: str) -> None:

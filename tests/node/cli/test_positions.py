@@ -44,7 +44,7 @@ def test_the_moment_is_told_where_the_zone_is_not(utc, capsys) -> None:
         PositionType().convert(text, None, None)
         assert "2026-01-31 12:00:00+00:00" in capsys.readouterr().err
     PositionType().convert("1769860800", None, None)
-    assert "the time would be @1769860800" in capsys.readouterr().err
+    assert "for a time, use @1769860800" in capsys.readouterr().err
     for text in ("-10m", "2026-01-31T12:00:00Z", "-10"):
         PositionType().convert(text, None, None)
         assert not capsys.readouterr().err

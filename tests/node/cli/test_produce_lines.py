@@ -84,7 +84,7 @@ async def test_lines_of_csv_are_told_and_rows_leads_to_its_rows(
     assert f"  cute {' '.join(command)} --rows\n" in told.stderr
     assert node.values[1:] == [b'1;"Am Markt', b'2"', b"2;Weg 3"]
     done = await cute_here(*command, "--rows")
-    assert "taken for windows-1252" in done.stderr
+    assert "reading it as windows-1252" in done.stderr
     assert [json.loads(value) for value in node.values[4:]] == [
         {"id": "1", "Straße": "Am Markt\n2"},
         {"id": "2", "Straße": "Weg 3"},
@@ -156,7 +156,7 @@ async def test_a_failure_tells_what_is_certainly_in(node: ScriptedNode) -> None:
     done = await cute("produce", "s", "--batch", "1", "--server", node.url, stdin=b"a\nb\n")
     assert done.code == 1
     assert done.stdout == b"count=1 first_offset=0 last_offset=0\n"
-    assert "1 records are certainly in, up to offset 0; 1 were refused" in done.stderr
+    assert "1 records acknowledged, up to offset 0; 1 refused" in done.stderr
 
 
 async def test_without_stdin_there_are_no_lines(node: ScriptedNode) -> None:

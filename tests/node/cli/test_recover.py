@@ -52,7 +52,7 @@ def test_force_asks_for_the_clusters_id_and_changes_nothing_without(
     assert cute(*words) == 2
     assert f"--confirm {cluster_id}" in capsys.readouterr().err
     assert cute("force", str(folder), "--id", "n9", "--cluster", CLUSTER) == 2
-    assert "--cluster does not name n9" in capsys.readouterr().err
+    assert "--cluster does not include n9" in capsys.readouterr().err
     with DataFolder.open(str(folder), "n1"):
         assert cute(*words, "--confirm", cluster_id) == 1
     assert "is in use: stop the node first" in capsys.readouterr().err

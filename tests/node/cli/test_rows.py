@@ -49,11 +49,11 @@ def test_values_are_read_in_pieces(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("saved", "reason"),
     [
-        (b"Kunde;Name;Name\n1;a;b\n", "two columns have the name 'Name'"),
+        (b"Kunde;Name;Name\n1;a;b\n", "duplicate column name 'Name'"),
         (b"a,b\n1,2,3\n", "line 2 has 3 fields"),
-        (b'a,b\n1,"2\n', "is no CSV"),
-        (b'[{"a": 1},', "the array is open"),
-        (b'[{"a": 1}, {"a"', "value 2 is no JSON"),
+        (b'a,b\n1,"2\n', "is not valid CSV"),
+        (b'[{"a": 1},', "unclosed array"),
+        (b'[{"a": 1}, {"a"', "value 2 is invalid JSON"),
         (b"a,b\n1,\x81\n", "neither UTF-8 nor windows-1252"),
     ],
 )

@@ -20,7 +20,7 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         made = await cute_here("token", "create", "app", *wanted, "--bytes-per-s", "1MiB", *as_root)
         token = made.stdout.decode().strip()
         assert re.fullmatch("cute_[!-~]+", token)
-        ends_at = datetime.fromisoformat(made.stderr.strip().removeprefix("app ends at "))
+        ends_at = datetime.fromisoformat(made.stderr.strip().removeprefix("app expires at "))
         assert abs(ends_at - datetime.now(UTC) - timedelta(days=1)) < timedelta(minutes=5)
         assert (await cute_here("stream", "create", "orders", *servers, CUTE_TOKEN=token)).code == 0
         refused = await cute_here("token", "ls", *servers, CUTE_TOKEN=token)
@@ -45,7 +45,7 @@ async def test_a_cluster_that_checks_no_tokens_is_named(url: str) -> None:
             "token", "create", "app", "--role", "read", "--server", url, **variables
         )
         assert re.fullmatch(b"cute_[!-~]+\n", made.stdout)
-        assert (made.code, "this cluster checks no tokens" in made.stderr) == (0, True)
+        assert (made.code, "this cluster does not check tokens" in made.stderr) == (0, True)
         await cute_here("token", "revoke", "app", "--server", url)
 
 
