@@ -19,7 +19,7 @@ def parse_address(value: object) -> Address:
     """Return (host, port) of `127.0.0.1:8101` or `[::1]:8101`; raises ValueError."""
     match = _ADDRESS.fullmatch(value.strip()) if isinstance(value, str) else None
     if match is None or not 1 <= int(match["port"]) <= 65_535:
-        raise ValueError(f"{value!r} is not HOST:PORT with a port of 1 to 65535")
+        raise ValueError(f"expected HOST:PORT with a port from 1 to 65535, got {value!r}")
     return match["six"] or match["host"], int(match["port"])
 
 
@@ -27,7 +27,7 @@ def parse_names(value: object) -> frozenset[str]:
     """Return the host names of `a.example.org,b.example.org`, or of a list; raises ValueError."""
     names = value.split(",") if isinstance(value, str) else value
     if not isinstance(names, list) or not all(map(_is_name, names)):
-        raise ValueError(f"{value!r} is no list of host names such as log.example.org")
+        raise ValueError(f"expected a list of host names such as log.example.org, got {value!r}")
     return frozenset(name.strip().lower() for name in names)
 
 

@@ -87,14 +87,14 @@ class NodeConfig:
     id: str = _setting(
         MISSING,
         parse_node_id,
-        "This node's name; its data folder remembers it and refuses another.",
+        "This node's name. It is recorded in the data folder and cannot be changed.",
         Takes.RESTART,
         metavar="ID",
     )
     data: str = _setting(
         MISSING,
         parse_path,
-        "Data folder; made if missing, locked while in use.",
+        "Data folder; created if missing, locked while in use.",
         Takes.RESTART,
         metavar="DIR",
     )
@@ -116,7 +116,7 @@ class NodeConfig:
     raft: Address = _setting(  # noqa: RUF009  # it returns a `field`
         MISSING,
         parse_address,
-        "Where to listen for peers, if that differs from what they dial, in `cluster`.",
+        "Where to listen for peers, if that differs from this node's address in `cluster`.",
         Takes.RESTART,
         metavar="HOST:PORT",
     )
@@ -130,14 +130,14 @@ class NodeConfig:
     http_advertise: str | None = _setting(
         None,
         parse_url,
-        "Base URL told to peers and redirected clients; without it `http`.",
+        "Base URL advertised to peers and redirected clients; defaults to `http`.",
         Takes.RESTART,
         metavar="URL",
     )
     http_hosts: frozenset[str] = _setting(
         frozenset(),
         parse_names,
-        "More names that browsers may ask this node by; programs may use any.",
+        "Additional host names by which browsers may reach this node; other clients may use any.",
         metavar="NAME,…",
     )
     insecure: bool = _setting(
@@ -146,76 +146,76 @@ class NodeConfig:
     root_token_file: str | None = _setting(
         None,
         parse_path,
-        "A file with one line, the same on all nodes: the token that may do everything. Two lines"
-        " while one token replaces the other.",
+        "File that holds the root token, which has all permissions: one line, the same on all"
+        " nodes. Two lines during token rotation.",
         Takes.SWITCH,
         metavar="FILE",
     )
     tls_cert: str | None = _setting(
         None,
         parse_path,
-        "This node's certificate (PEM): with it both ports speak TLS.",
+        "This node's certificate (PEM). Enables TLS on both ports.",
         Takes.SWITCH,
         metavar="FILE",
     )
     tls_key: str | None = _setting(
-        None, parse_path, "The key of that certificate.", Takes.SWITCH, metavar="FILE"
+        None, parse_path, "Private key for `tls_cert`.", Takes.SWITCH, metavar="FILE"
     )
     tls_ca: str | None = _setting(
         None,
         parse_path,
-        "The CA that has signed the certificates of all nodes.",
+        "The CA that signed the certificates of all nodes.",
         Takes.SWITCH,
         metavar="FILE",
     )
     log_level: str = _setting(
         "info",
         Choice(("debug", "info", "warning", "error"), {"warn": "warning"}),
-        "Least level logged: `debug`, `info`, `warning`, `error`.",
+        "Minimum log level: `debug`, `info`, `warning`, `error`.",
         metavar="LEVEL",
     )
     log_format: str = _setting(
-        "text", Choice(("text", "json")), "`text` or `json`, one line an event.", metavar="FORMAT"
+        "text", Choice(("text", "json")), "`text` or `json`, one line per event.", metavar="FORMAT"
     )
     drain_timeout: int = _setting(
-        5_000, duration(0, 60_000), "How long a stopping node waits for requests under way."
+        5_000, duration(0, 60_000), "How long a stopping node waits for in-flight requests."
     )
     body_bytes_max: int = _setting(
         8 * MiB,
         size(4096, 32 * MiB),
-        "Largest request body. It rises in proportion once a stream's `max.message.bytes` is above"
-        " 4 MiB, up to three quarters of `bodies_bytes_max`.",
+        "Maximum size of a request body. Once a stream's `max.message.bytes` exceeds 4 MiB, it"
+        " grows in proportion, up to three quarters of `bodies_bytes_max`.",
     )
     bodies_bytes_max: int = _setting(
-        32 * MiB, size(MiB, 1024 * MiB), "Request bodies held at a time; above it 429."
+        32 * MiB, size(MiB, 1024 * MiB), "Memory for request bodies; 429 when exceeded."
     )
     answers_bytes_max: int = _setting(
-        32 * MiB, size(16 * MiB, 1024 * MiB), "Read answers held at a time; above it 429."
+        32 * MiB, size(16 * MiB, 1024 * MiB), "Memory for read responses; 429 when exceeded."
     )
     polls_max: int = _setting(
-        1024, Number(1, 100_000), "Reads that wait for records at a time; above it 429."
+        1024, Number(1, 100_000), "Concurrent reads waiting for records; 429 when exceeded."
     )
     connections_max: int = _setting(
-        2048, Number(1, 100_000), "Open HTTP connections; above it 429."
+        2048, Number(1, 100_000), "Open HTTP connections; 429 when exceeded."
     )
     kafka_partitions: int = _setting(
         1,
         Number(1, PARTITIONS_MAX),
-        "Partitions of a topic whose Kafka client does not say how many; the leader's counts.",
+        "Default partition count of topics created by Kafka clients; the leader's value applies.",
     )
     append_period: int = _setting(
-        100, duration(5, 10_000), "Heartbeat of an idle leader.", replica="append_period_s"
+        100, duration(5, 10_000), "Heartbeat interval of an idle leader.", replica="append_period_s"
     )
     election_timeout_min: int = _setting(
         500,
         duration(20, 60_000),
-        "Shortest silence before an election; over 3 × `append_period`.",
+        "Minimum election timeout; must exceed 3 × `append_period`.",
         replica="election_timeout_s_min",
     )
     election_timeout_max: int = _setting(
         1_000,
         duration(21, 60_000),
-        "Longest silence before an election.",
+        "Maximum election timeout.",
         replica="election_timeout_s_max",
     )
     check_quorum: int = _setting(
@@ -227,8 +227,8 @@ class NodeConfig:
     cache_bytes: int = _setting(
         16 * MiB,
         size(MiB, 1024 * 1024 * MiB),
-        "Memory for batches that readers may want, of all streams: the newest, and those that"
-        " were read last.",
+        "Size of the batch cache, shared by all streams. It holds the newest and the most recently"
+        " read batches.",
         replica="cache_bytes",
     )
     wal_segment_bytes: int = _setting(
@@ -240,27 +240,27 @@ class NodeConfig:
     wal_retain_bytes: int = _setting(
         128 * MiB,
         size(0, 1024 * 1024 * MiB),
-        "Log kept behind the checkpoint for nodes that were away; those further behind get a"
-        " snapshot.",
+        "Log retained before the checkpoint, so that lagging nodes can catch up; nodes further"
+        " behind get a snapshot.",
         replica="wal_retain_bytes",
     )
     catchup_bytes_per_s: int = _setting(
         112 * MiB,
         size(MiB // 16, 1024 * 1024 * MiB),
-        "How fast this node fetches a snapshot, per second: the leader has other work.",
+        "Rate at which this node fetches a snapshot, per second; limits the load on the leader.",
         replica="catchup_bytes_per_s",
     )
     log_catchup_bytes_per_s: int = _setting(
         32 * MiB,
         size(MiB // 16, 1024 * 1024 * MiB),
-        "How fast a follower gains on this leader's log, per second, unless appends wait for it.",
+        "Rate at which a follower gains on this leader's log, per second; not limited while appends"
+        " wait for that follower.",
         replica="log_catchup_bytes_per_s",
     )
     disk_reserve: int = _setting(
         256 * MiB,
         size(MiB, 1024 * 1024 * MiB),
-        "Room kept free on the disk: below it appends are refused with 507, reads and deletes"
-        " go on.",
+        "Disk space kept free. Below it, appends are refused with 507; reads and deletes continue.",
         replica="disk_reserve_bytes",
     )
     checkpoint_bytes: int = _setting(
@@ -275,38 +275,39 @@ class NodeConfig:
     clock_offset_max: int = _setting(
         10_000,
         duration(100, 3_600_000),
-        "A leader whose clock is further off the majority's uses their time for timestamps,"
-        " and removes nothing by age.",
+        "A leader whose clock differs from the majority's by more than this uses the majority's"
+        " time for timestamps, and removes nothing by age.",
         replica="clock_offset_max_s",
     )
     retention_period: int = _setting(
         5_000,
         duration(100, 3_600_000),
-        "How often the leader looks for records that need not be kept any longer.",
+        "How often the leader checks for records past their retention.",
         replica="retention_period_s",
     )
     scrub_bytes_per_s: int = _setting(
         4 * MiB,
         size(0, 1024 * MiB),
-        "Pace at which a node reads all its segments in the background, to find damage; 0: never.",
+        "Rate at which a node reads all its segments in the background to find damage; 0 disables"
+        " it.",
         replica="scrub_bytes_per_s",
     )
     scrub_pause: int = _setting(
         86_400_000,
         duration(1_000, 366 * 86_400_000),
-        "Time between two rounds of scrubbing; the first begins soon after the start.",
+        "Time between two rounds of scrubbing; the first begins soon after startup.",
         replica="scrub_pause_s",
     )
     compaction_period: int = _setting(
         5_000,
         duration(100, 3_600_000),
-        "How often the leader looks for streams that are to be compacted.",
+        "How often the leader looks for streams to compact.",
         replica="compaction_period_s",
     )
     compaction_bytes_per_s: int = _setting(
         8 * MiB,
         size(MiB // 16, 1024 * MiB),
-        "Pace at which a node reads segments to compact them.",
+        "Rate at which a node reads segments to compact them.",
         replica="compaction_bytes_per_s",
     )
 
@@ -327,36 +328,37 @@ class NodeConfig:
     def __post_init__(self) -> None:
         if self.id not in self.cluster:
             raise ConfigError(
-                f"id: '{self.id}' is not one of the cluster's: {', '.join(sorted(self.cluster))}"
+                f"id: '{self.id}' is not among the nodes in cluster:"
+                f" {', '.join(sorted(self.cluster))}"
             )
         if len(set(self.cluster.values())) < len(self.cluster):
             raise ConfigError("cluster: two nodes have the same address")
         if self.raft == self.http:
-            raise ConfigError(f"http: {self.http[0]}:{self.http[1]} is the raft address too")
+            raise ConfigError(f"http: {self.http[0]}:{self.http[1]} is also the raft address")
         if is_wildcard(self.http[0]) and self.http_advertise is None:
-            raise ConfigError("http_advertise: needed, nobody can connect to a wildcard address")
+            raise ConfigError("http_advertise: required when http is a wildcard address")
         if self.bodies_bytes_max < self.body_bytes_max:
-            raise ConfigError("bodies_bytes_max: below body_bytes_max, so no large body would fit")
+            raise ConfigError("bodies_bytes_max: must be at least body_bytes_max")
         self._check_timing()
         self._check_tls()
         self._check_exposure()
 
     def _check_timing(self) -> None:
         if 3 * self.append_period >= self.election_timeout_min:
-            raise ConfigError("election_timeout_min: must be over 3 times append_period")
+            raise ConfigError("election_timeout_min: must exceed 3 times append_period")
         if self.election_timeout_min >= self.election_timeout_max:
-            raise ConfigError("election_timeout_max: must be over election_timeout_min")
+            raise ConfigError("election_timeout_max: must exceed election_timeout_min")
         if self.check_quorum <= self.append_period:
-            raise ConfigError("check_quorum: must be over append_period")
+            raise ConfigError("check_quorum: must exceed append_period")
 
     def _check_tls(self) -> None:
         files = {name: getattr(self, name) for name in ("tls_cert", "tls_key", "tls_ca")}
         missing = [name for name, path in files.items() if path is None]
         if missing and len(missing) < len(files):
-            raise ConfigError(f"{missing[0]}: missing; TLS takes all of {', '.join(files)}")
+            raise ConfigError(f"{missing[0]}: missing; TLS requires all of {', '.join(files)}")
         if not missing and not self.http_url.startswith("https:"):
             raise ConfigError(
-                f"http_advertise: {self.http_url} is not https, and this node speaks TLS"
+                f"http_advertise: expected an https URL with TLS enabled, got {self.http_url}"
             )
 
     def _check_exposure(self) -> None:
@@ -369,8 +371,8 @@ class NodeConfig:
             if not is_loopback(host):
                 missing = "root_token_file" if self.tls_cert else "tls_cert, tls_key and tls_ca"
                 raise ConfigError(
-                    f"{name}: {host}:{port} is no loopback address: set {missing}, or"
-                    " insecure = true (--insecure) if no stranger reaches it"
+                    f"{name}: {host}:{port} is not a loopback address: set {missing}, or"
+                    " insecure = true (--insecure) if the network is trusted"
                 )
 
 

@@ -67,7 +67,7 @@ def _value(name: str, value: object, source: str) -> object:
             minutes = parse(f"{str(value)[:-1]}min")
         except ValueError:
             raise error from None
-        logger.warning("%s (%s): %s; it counts as minutes", name, source, error)
+        logger.warning("%s (%s): %s; interpreted as minutes", name, source, error)
         return minutes
 
 
@@ -75,7 +75,9 @@ def _complete(values: dict[str, Any]) -> NodeConfig:
     for name in ("id", "data", "cluster"):
         if name not in values:
             row = SETTINGS[name]
-            raise ConfigError(f"{name}: missing; set it by {row.flag}, {row.variable} or the file")
+            raise ConfigError(
+                f"{name}: missing; set it with {row.flag}, {row.variable} or the file"
+            )
     if "raft" not in values and values["id"] in values["cluster"]:
         values["raft"] = values["cluster"][values["id"]]
     values.setdefault("raft", ("127.0.0.1", 9101))
@@ -90,10 +92,10 @@ def _from_file(path: str) -> dict[str, object]:
     except OSError as error:
         raise ConfigError(f"config: {path} cannot be read: {error.strerror}") from error
     except UnicodeDecodeError as error:
-        raise ConfigError(f"config: {path} is not UTF-8, as TOML is") from error
+        raise ConfigError(f"config: {path} is not UTF-8, which TOML requires") from error
     except ValueError as error:
-        hint = ': a text stands in quotes, as in id = "n1"' if "Invalid value" in str(error) else ""
-        raise ConfigError(f"config: {path} is not TOML: {error}{hint}") from error
+        hint = ': strings need quotes, as in id = "n1"' if "Invalid value" in str(error) else ""
+        raise ConfigError(f"config: {path} is not valid TOML: {error}{hint}") from error
 
 
 def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:

@@ -31,7 +31,7 @@ _RATE_LIMITED: Final = frozenset(
         "refused a connection",
         "refused a node",
         "request failed",
-        "a follower's read failed",
+        "read for a FOLLOW request failed",
         FAILED,
         UNDECODABLE,
         CHECK_FAILED,
@@ -71,7 +71,7 @@ class LogFiles:
                 os.dup2(file, number)
                 os.close(file)
             except OSError as error:
-                logger.warning("the log stays in the file moved away", extra={"error": str(error)})
+                logger.warning("cannot reopen the rotated log file", extra={"error": str(error)})
 
 
 class RateLimit(logging.Filter):

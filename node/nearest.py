@@ -61,7 +61,7 @@ def unknown(kind: str, name: str, known: Iterable[str]) -> str:
     """Return a sentence that refuses `name` and offers the nearest known one."""
     hint = nearest(name, known)
     if hint is None:
-        return f"unknown {kind} {_short(name)}: none is known here"
+        return f"unknown {kind} {_short(name)}: none is accepted here"
     example = ", as in order=desc" if hint == "order" and name.lower() in _MEANT else ""
     return f"unknown {kind} {_short(name)}: the nearest known one is '{hint}'{example}"
 

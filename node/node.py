@@ -112,8 +112,10 @@ async def _prepared(
                 raise
             if str(error) != told:
                 told = str(error)
-                logger.error("waits until its files are good", extra={"reason": told})
-        manager.tell("READY=1", "WATCHDOG=1", f"STATUS=waits until its files are good: {told}")
+                logger.error("waiting for valid configuration files", extra={"reason": told})
+        manager.tell(
+            "READY=1", "WATCHDOG=1", f"STATUS=waiting for valid configuration files: {told}"
+        )
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(LOOK_S):
                 await stop.wait()
@@ -146,7 +148,7 @@ def _condition(context: Context) -> str:
         refused = context.certificates.current.fault if context.certificates is not None else ""
         return f"not ready: {refused or reason}"
     status = context.live_replica().status
-    doing = "leads the cluster" if status.is_leader else f"follows {status.leader_id}"
+    doing = "leader" if status.is_leader else f"follower of {status.leader_id}"
     waiting = ", ".join(context.needs_restart_for)
     return f"{doing}; a restart is needed for {waiting}" if waiting else doing
 
@@ -168,7 +170,9 @@ async def _recover(config: ReplicaConfig, stop: asyncio.Event) -> Replica:
 async def _stop(config: NodeConfig, replica: Replica, server: Server) -> None:
     logger.info("stopping", extra={"id": config.id})
     if not await server.drain(config.drain_timeout / 1000):
-        logger.warning("requests under way were cut off", extra={"after_ms": config.drain_timeout})
+        logger.warning(
+            "drain timed out; aborted in-flight requests", extra={"after_ms": config.drain_timeout}
+        )
     try:
         async with asyncio.timeout(STOP_TIMEOUT_S):
             await replica.stop()
@@ -186,7 +190,7 @@ def _allow_files(connections_max: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (allowed, hard))
     if (connections := descriptor_shares().connections) < connections_max:
         facts = {"allowed": allowed, "wanted": limit_for(connections_max)}
-        logger.warning("few open files allowed", extra=facts | {"connections_max": connections})
+        logger.warning("open file limit is too low", extra=facts | {"connections_max": connections})
 
 
 def _on_signals(stop: asyncio.Event, changed: asyncio.Event) -> None:

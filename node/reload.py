@@ -32,18 +32,18 @@ async def reload(context: Context, read: Callable[[], NodeConfig]) -> None:
         new, wanted, roots, certificates = await asyncio.to_thread(_load, old, read)
         context.change(new, roots, certificates)
     except (ConfigError, BadCertificate, OSError) as error:
-        logger.error("the old settings stay in use", extra={"reason": str(error)})
+        logger.error("reload failed; keeping the old settings", extra={"reason": str(error)})
         return
     if context.replica is not None:
         told = replica_config(new)
         context.replica.retune(told.timing, told.limits)
     if (new.log_level, new.log_format) != (old.log_level, old.log_format):
         configure_logging(new.log_level, new.log_format)
-    logger.info("settings are read again", extra={"changed": _differing(old, new)})
+    logger.info("settings reloaded", extra={"changed": _differing(old, new)})
     context.needs_restart_for = _differing(new, wanted)
     if context.needs_restart_for:
         extra = {"settings": context.needs_restart_for}
-        logger.warning("changed settings wait for a restart", extra=extra)
+        logger.warning("changed settings require a restart", extra=extra)
 
 
 def _load(
@@ -60,7 +60,9 @@ def _load(
     try:
         new = replace(wanted, **kept)
     except ConfigError as error:
-        raise ConfigError(f"{', '.join(kept)} need a restart, and without: {error}") from error
+        raise ConfigError(
+            f"changing {', '.join(kept)} requires a restart; until then: {error}"
+        ) from error
     return new, wanted, root_tokens(new), certificates_of(new)
 
 

@@ -35,12 +35,12 @@ def read_secrets(path: str) -> list[str]:
         raise ValueError(f"{path} cannot be read: {error}") from error
     if not 1 <= len(lines) <= 2 or not all(map(_SECRET.fullmatch, lines)):
         raise ValueError(
-            f"{path}: wanted one line, 1 to 1024 visible ASCII characters, or two such lines while"
-            " one token replaces the other"
+            f"{path}: expected one line of 1 to 1024 visible ASCII characters, or two such lines"
+            " during token rotation"
         )
     if any(map(_WRAPPED.fullmatch, lines)):
         # Nodes and clients of earlier releases take them, too: where both have them all is well.
-        logger.warning("quotes, or a name= in front, count as a part of the token in %s", path)
+        logger.warning("quotes or a name= prefix in %s are treated as part of the token", path)
     return [line.decode() for line in lines]
 
 

@@ -143,7 +143,7 @@ class _Sniffer(asyncio.Protocol):
 
 def _handshakes(context: Context, certificates: Certificates) -> Handshakes:
     """Return the TLS handshakes for clients, which answer a plaintext client with a problem."""
-    problem = invalid("scheme", f"this port speaks TLS: connect to {context.config.http_url}")
+    problem = invalid("scheme", f"this port requires TLS: connect to {context.config.http_url}")
 
     async def refuse(_: web.BaseRequest) -> web.Response:
         request_id = context.request_id(None)

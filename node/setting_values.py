@@ -26,13 +26,15 @@ NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}", re.ASCII)
 
 def parse_node_id(value: object) -> str:
     if not isinstance(value, str) or not NODE_ID.fullmatch(value):
-        raise ValueError(f"{value!r} is no node id: letters, digits and . _ - up to 63, as in 'n1'")
+        raise ValueError(
+            f"invalid node id {value!r}: expected up to 63 letters, digits and . _ -, as in 'n1'"
+        )
     return value
 
 
 def parse_text(value: object) -> str:
     if not isinstance(value, str) or not value:
-        raise ValueError(f"{value!r} is no text")
+        raise ValueError(f"expected a non-empty string, got {value!r}")
     return value
 
 
@@ -45,7 +47,7 @@ def parse_path(value: object) -> str:
     """Return a local path with `~` expanded. Raises ValueError for one that looks remote."""
     path = os.path.expanduser(parse_text(value))
     if _ELSEWHERE.match(path) or (re.match(r"[\w.-]+:", path) and not os.path.exists(path)):
-        raise ValueError(f"{path} is no path on this machine; if it is meant as one: ./{path}")
+        raise ValueError(f"{path} is not a local path; for a relative path, write ./{path}")
     if path.startswith("~/") or path == "~":
         raise ValueError(f"{path}: this user has no home folder")
     return path
@@ -66,13 +68,13 @@ _FLAGS: Final = {
 def parse_flag(value: object) -> bool:
     word = str(value).strip().lower()
     if word not in _FLAGS:
-        raise ValueError(f"{value!r} is neither true nor false")
+        raise ValueError(f"expected true or false, got {value!r}")
     return _FLAGS[word]
 
 
 def parse_url(value: object) -> str:
     if not isinstance(value, str) or not re.fullmatch(r"https?://[^/\s?#@]+", value.rstrip("/")):
-        raise ValueError(f"{value!r} is no base URL such as http://log1.example.org:8101")
+        raise ValueError(f"expected a base URL such as http://log1.example.org:8101, got {value!r}")
     return value.rstrip("/")
 
 
@@ -80,15 +82,15 @@ def parse_cluster(value: object) -> dict[str, Address]:
     if isinstance(value, str):
         pairs = [part.strip().partition("=") for part in value.split(",")]
         if not all(separator for _, separator, _ in pairs):
-            raise ValueError(f"{value!r} is not of the form n1=HOST:PORT,n2=HOST:PORT")
+            raise ValueError(f"expected n1=HOST:PORT,n2=HOST:PORT, got {value!r}")
         items = [(node.strip(), address) for node, _, address in pairs]
     elif isinstance(value, dict):
         items = list(value.items())
     else:
-        raise ValueError(f"{value!r} is neither n1=HOST:PORT,… nor a table")
+        raise ValueError(f"expected n1=HOST:PORT,… or a table, got {value!r}")
     cluster = {parse_node_id(node): parse_address(address) for node, address in items}
     if len(cluster) < len(items):
-        raise ValueError("one id stands for two nodes")
+        raise ValueError("duplicate node id")
     return cluster
 
 
@@ -105,7 +107,7 @@ class Choice:
         for word in (*self.words, *self.others):
             if _listed(word) == given:
                 return self.others.get(word, word)
-        raise ValueError(f"{value!r} is none of {', '.join(self.words)}")
+        raise ValueError(f"expected one of {', '.join(self.words)}; got {value!r}")
 
 
 def _listed(text: str) -> list[str]:
@@ -125,11 +127,13 @@ class Number:
 
     def __call__(self, value: object) -> int:
         if isinstance(value, bool) or not isinstance(value, int | str):
-            raise ValueError(f"{value!r} is not a whole number or a text such as '64MiB' or '7d'")
+            raise ValueError(
+                f"expected an integer or a string such as '64MiB' or '7d', got {value!r}"
+            )
         number = value if isinstance(value, int) else self.parse(value)
         if not self.low <= number <= self.high:
             low, high = self.show(self.low), self.show(self.high)
-            raise ValueError(f"{value!r} is outside of {low} … {high}")
+            raise ValueError(f"{value!r} is outside the range {low} … {high}")
         return number
 
 

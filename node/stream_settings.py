@@ -106,7 +106,7 @@ def _parsed(name: str, setting: StreamSetting, value: Given) -> int | str | bool
         raise StreamConfigError(name, str(error)) from error
     if not setting.is_built and parsed != setting.default:
         raise SettingNotBuilt(
-            name, f"{name} is not built yet: only its default {setting.default!r} is accepted"
+            name, f"{name} is not implemented: only its default {setting.default!r} is accepted"
         )
     return parsed
 
@@ -115,7 +115,7 @@ def _for_ever(value: Given) -> bool:
     """Parse the flag of an irreversible setting: only `true` and `false` are clear enough."""
     word = str(value).strip().lower()
     if word not in ("true", "false"):
-        raise ValueError(f"{value!r} is neither true nor false")
+        raise ValueError(f"expected true or false, got {value!r}")
     return word == "true"
 
 
@@ -126,7 +126,7 @@ def _ratio(value: Given) -> str:
     except (ValueError, OverflowError):
         ratio = -1.0
     if isinstance(value, bool) or not 0 <= ratio <= 1:
-        raise ValueError(f"{value!r} is no ratio from 0 to 1")
+        raise ValueError(f"expected a ratio from 0 to 1, got {value!r}")
     return repr(ratio)
 
 
@@ -138,84 +138,84 @@ STREAM_SETTINGS: Final[Mapping[str, StreamSetting]] = {
     "segment.bytes": StreamSetting(
         64 * MiB,
         size(16 * KiB, GiB),
-        "A segment ends at this size. Records are removed, and compacted, a segment at a time.",
+        "A segment is closed at this size. Records are removed and compacted one segment at a"
+        " time.",
     ),
     "segment.ms": StreamSetting(
         -1,
         duration(-1, _EVER),
-        "A segment that is older ends with the next append; -1: when it is as old as"
-        " `retention.ms`.",
+        "A segment older than this is closed by the next append; -1: use `retention.ms`.",
     ),
     "retention.ms": StreamSetting(
         -1,
         duration(-1, _EVER),
-        "A segment goes when its newest record is older; -1: records stay at any age.",
+        "A segment is deleted when its newest record is older than this; -1: no limit.",
     ),
     "retention.bytes": StreamSetting(
         -1,
         size(-1, _EVER),
-        "The oldest segment goes when the others have as many bytes; -1: any size.",
+        "The oldest segment is deleted when the others hold this many bytes; -1: no limit.",
     ),
     "retention.records": StreamSetting(
         -1,
         Number(-1, _EVER),
-        "The oldest segment goes when the others have as many records; -1: any number.",
+        "The oldest segment is deleted when the others hold this many records; -1: no limit.",
     ),
     "cleanup.policy": StreamSetting(
         "delete",
         Choice(("delete", "compact", "compact,delete")),
-        "`delete`: segments go as the `retention` settings say. `compact`: the newest record of"
-        " each key stays, at its offset. `compact,delete`: both.",
+        "`delete`: segments are deleted according to the `retention` settings. `compact`: the"
+        " newest record of each key is kept, at its offset. `compact,delete`: both.",
     ),
     "min.compaction.lag.ms": StreamSetting(
-        0, duration(0, _EVER), "Records that are younger are not compacted."
+        0, duration(0, _EVER), "Records younger than this are not compacted."
     ),
     "max.compaction.lag.ms": StreamSetting(
         -1,
         duration(-1, _EVER),
-        "The stream is compacted when something that never was is older; -1: at any age.",
+        "The stream is compacted when an uncompacted record is older than this; -1: no limit.",
     ),
     "min.cleanable.dirty.ratio": StreamSetting(
-        "0.5", _ratio, "The stream is compacted when this share of its bytes never was."
+        "0.5", _ratio, "The stream is compacted when this share of its bytes is uncompacted."
     ),
     "delete.retention.ms": StreamSetting(
         _DAY_MS,
         duration(0, _EVER),
-        "A tombstone is kept for so long after what it deletes has gone.",
+        "How long a tombstone is kept after the records that it deletes are removed.",
     ),
     "max.message.bytes": StreamSetting(
         MiB,
         size(1, BATCH_BYTES_MAX),
-        "Size of a record. Above 4 MiB it raises the cluster's limits of an append, a transaction"
-        " and a request body, for good.",
+        "Maximum size of a record. A value above 4 MiB permanently raises the cluster's size limits"
+        " for appends, transactions and request bodies.",
     ),
     "compression.type": StreamSetting(
         "none",
         Choice((*CODECS, *KAFKA_CODECS)),
-        "How appends that arrive uncompressed are kept, where that is smaller. Readers see no"
-        " difference. Kafka's names `gzip`, `snappy` and `uncompressed` act as `zstd`, `lz4` and"
-        " `none`.",
+        "Codec for storing appends that arrive uncompressed, used if it makes them smaller. Readers"
+        " see no difference. Kafka's names `gzip`, `snappy` and `uncompressed` act as `zstd`, `lz4`"
+        " and `none`.",
     ),
     "dedupe.window.ms": StreamSetting(
         _DAY_MS,
         duration(1, 30 * _DAY_MS),
-        "An `Idempotency-Key` is remembered for so long.",
+        "How long an `Idempotency-Key` is remembered.",
     ),
     "dedupe.max.entries": StreamSetting(
         100_000,
         Number(1, 1_000_000),
-        "So many keys are remembered; the oldest are forgotten first.",
+        "How many keys are remembered; the oldest are forgotten first.",
     ),
     "immutable": StreamSetting(
         False,
         _for_ever,
-        "Records are never trimmed, compacted or deleted. For ever: it cannot be taken back.",
+        "Records are never trimmed, compacted or deleted. This cannot be undone.",
     ),
     "durability": StreamSetting(
         "quorum",
         Choice(("quorum", "relaxed")),
-        "An append is acknowledged when it is on the disks of a majority. `relaxed` is not built"
-        " yet.",
+        "An append is acknowledged when it is on the disks of a majority. `relaxed` is not"
+        " implemented.",
         is_built=False,
     ),
 }

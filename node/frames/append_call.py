@@ -78,7 +78,7 @@ class AppendCall:
             caller.admit()
             caller.charge(len(self._frame.payload))
         if self._frame.kind != frames.APPEND:
-            raise invalid("kind", f"wanted {frames.APPEND}; came {self._frame.kind}")
+            raise invalid("kind", f"expected {frames.APPEND}, got {self._frame.kind}")
         replica = context.live_replica()
         if not replica.status.is_leader:  # forwarding would cost as much as frames save
             raise _no_leader(replica)

@@ -186,18 +186,18 @@ def page_of(head: PageHead, batches: Iterable[Buffer]) -> bytes:
 def credit_of(payload: bytes) -> int:
     """Return the bytes that a CREDIT grants. Raises MalformedFrame."""
     if len(payload) != _CREDIT.size:
-        raise MalformedFrame(f"a CREDIT of {len(payload)} bytes")
+        raise MalformedFrame(f"expected a CREDIT of {_CREDIT.size} bytes, got {len(payload)}")
     return int(_CREDIT.unpack(payload)[0])
 
 
 def append_parts(payload: bytes) -> tuple[bytes, bytes]:
     """Return the head and the batch of an APPEND. Raises MalformedFrame."""
     if len(payload) < _HEAD_SIZE.size:
-        raise MalformedFrame("an APPEND of less than two bytes")
+        raise MalformedFrame(f"expected an APPEND of at least 2 bytes, got {len(payload)}")
     start = _HEAD_SIZE.size
     end = start + _HEAD_SIZE.unpack_from(payload)[0]
     if end > len(payload):
-        raise MalformedFrame("the head ends behind its frame")
+        raise MalformedFrame("the APPEND head extends past the end of its frame")
     return payload[start:end], payload[end:]
 
 
@@ -237,8 +237,8 @@ class FrameReader:
                 return None
         size, request_id, kind = FRAME.unpack_from(self._buffer, self._at)
         if not SIZE_MIN <= size <= self.size_max:
-            wanted = f"{SIZE_MIN} to {self.size_max} bytes are wanted"
-            raise MalformedFrame(f"a frame of {size} bytes; {wanted}")
+            wanted = f"{SIZE_MIN} to {self.size_max} bytes"
+            raise MalformedFrame(f"expected a frame of {wanted}, got {size}")
         end = self._at + _SIZE_BYTES + size
         if len(self._buffer) < end:
             if self.held_bytes < _SIZE_BYTES + size:

@@ -93,10 +93,12 @@ class FramedConnection(BinaryConnection):
         if len(self._preamble) < size:
             return b""
         if self._slot.is_surplus:
-            self._end(Problem("throttled", f"{self._context.connections} connections are open"))
+            self._end(
+                Problem("throttled", f"too many connections: {self._context.connections} open")
+            )
             return b""
         if self._preamble != frames.PREAMBLE:
-            self._end(invalid("preamble", f"this node speaks version {frames.VERSION}"))
+            self._end(invalid("preamble", f"expected protocol version {frames.VERSION}"))
             return b""
         self._greet()
         return rest
@@ -111,7 +113,7 @@ class FramedConnection(BinaryConnection):
     def _on_token(self, frame: Frame) -> None:
         """Authenticate the client by its first frame."""
         if frame.kind != frames.TOKEN or self._identifying is not None:
-            self._end(Problem("unauthenticated", "a TOKEN is wanted first, and its answer awaited"))
+            self._end(Problem("unauthenticated", "send a TOKEN first and wait for its response"))
             return
         secret = frame.payload.decode(errors="replace")
         self._identifying = asyncio.get_running_loop().create_task(self._identify(secret))
@@ -200,7 +202,7 @@ class FramedConnection(BinaryConnection):
             context.access.check_good(self._caller)
             context.live_replica()
             if frame.request_id in self._subscribers:
-                raise invalid("request_id", "is in use for another FOLLOW")
+                raise invalid("request_id", "already in use by another FOLLOW")
             head = _follow_head(frame.payload)
             self._caller.check("read", stream=head.stream)
             self._caller.admit()

@@ -82,7 +82,7 @@ class Feeds:
         self.context.check_stopping()
         is_open = len(self._subscribers) + len(self.context.polls)
         if is_open >= self.context.config.polls_max:
-            raise Problem("throttled", f"{is_open} reads are waiting already")
+            raise Problem("throttled", f"too many waiting reads: {is_open}")
         subscriber = Subscriber(self, outlet, request_id, head, caller)
         self._subscribers.add(subscriber)
         return subscriber
@@ -115,7 +115,7 @@ class Feeds:
     def stop(self) -> None:
         """End all subscribers with `shutting_down`, so that they go on at another node."""
         for subscriber in list(self._subscribers):
-            subscriber.fail(Problem("shutting_down", "this node is stopping; ask another one"))
+            subscriber.fail(Problem("shutting_down", "this node is stopping; try another node"))
 
 
 class Subscriber:
@@ -170,7 +170,7 @@ class Subscriber:
             return
         problem = problem_of(error, writes=False)
         if not isinstance(error, Problem | ReplicationError):
-            logger.error("a follower's read failed", exc_info=error)
+            logger.error("read for a FOLLOW request failed", exc_info=error)
         context = self._feeds.context
         context.traffic.count_answer(ROUTE, problem.status)
         self._outlet.push(problem_frame(context, self._request_id, problem))

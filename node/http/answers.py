@@ -109,7 +109,7 @@ async def delivering(request: Request) -> AsyncIterator[None]:
     except TimeoutError as error:
         if request.transport is not None:
             request.transport.abort()
-        raise ConnectionResetError("the client does not receive its answer") from error
+        raise ConnectionResetError("the client is not reading the response") from error
     slot.heard()
 
 

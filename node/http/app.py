@@ -79,7 +79,7 @@ class App:
                 response = await self._respond(request)
             except Exception as error:
                 if request.transport is None or request.transport.is_closing():
-                    raise ConnectionResetError("the client has gone") from error
+                    raise ConnectionResetError("the client disconnected") from error
                 response = _failure(request, error)
             if not response.prepared:
                 add_headers(request, response)
@@ -103,7 +103,7 @@ class App:
         request.address = None if route is None else route.path
         await context.turns.take(request.slot.share)
         if request.slot.is_surplus:
-            raise Problem("throttled", f"{context.connections} connections are open already")
+            raise Problem("throttled", f"too many connections: {context.connections} open")
         self._browsers.check(request)
         is_probe = request.address in _PROBES
         if not is_probe:
@@ -146,11 +146,9 @@ def _at(path: str) -> tuple[Mapping[str, Route], Mapping[str, str]]:
 def _nothing_here(request: Request, routes: Mapping[str, Route]) -> Problem:
     """Return the problem for a path or a method that no route takes."""
     if not routes:
-        return Problem("not_found", f"there is nothing at {request.path[:200]}")
+        return Problem("not_found", f"no such path: {request.path[:200]}")
     allowed = ", ".join(sorted(routes))
-    problem = Problem(
-        "method_not_allowed", f"{request.method[:20]} is not taken here, {allowed} is"
-    )
+    problem = Problem("method_not_allowed", f"expected one of {allowed}; got {request.method[:20]}")
     problem.headers["Allow"] = allowed
     return problem
 

@@ -67,7 +67,9 @@ async def copied(
         except Problem as problem:
             if problem.code != "outcome_unknown":
                 raise
-            raise Problem("no_leader", "no leader said that it noted this copy") from problem
+            raise Problem(
+                "no_leader", "no leader confirmed the audit record for this copy"
+            ) from problem
         if FORWARDED in request.headers or noted.status != _NOTED:
             return noted
     context.audit.copies(who)

@@ -73,7 +73,7 @@ async def read_body(request: Request) -> bytes:
             is_here = request.content.is_eof()
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
-            raise invalid("body", "its transfer encoding is broken") from error
+            raise invalid("body", "invalid transfer encoding") from error
         await context.turns.take(request.slot.share, bytes_us(len(request.body)))
     return request.body
 
@@ -88,11 +88,11 @@ def _check_headers(request: Request, size: int, limit: int) -> None:
     """Refuse what the headers alone show to be wrong, before any of the body is read."""
     headers = request.headers
     if headers.get("Content-Encoding", "identity").lower() != "identity":
-        raise invalid("Content-Encoding", "compressed bodies are not taken")
+        raise invalid("Content-Encoding", "compressed bodies are not supported")
     if size > limit:
         raise _too_large(limit)
     if headers.get("Expect", "100-continue").lower() != "100-continue":
-        raise invalid("Expect", "100-continue is all that is met here")
+        raise invalid("Expect", "only 100-continue is supported")
 
 
 async def _wait_for_rest(request: Request) -> bytes:
@@ -127,7 +127,7 @@ async def _read(request: Request) -> bytes:
 
 def _too_large(limit: int) -> Problem:
     return Problem(
-        "batch_too_large", f"a body has {limit} bytes at most: body_bytes_max", limit_bytes=limit
+        "batch_too_large", f"request body exceeds {limit} bytes (body_bytes_max)", limit_bytes=limit
     )
 
 
@@ -137,10 +137,10 @@ def body_type(request: Request) -> str:
         return JSON
     content_type = request.content_type
     if content_type not in (JSON, MSGPACK):
-        detail = f"came {content_type!r}, wanted {JSON} or {MSGPACK}"
+        detail = f"expected {JSON} or {MSGPACK}, got {content_type!r}"
         if content_type == _FORM:
             detail += (
-                "; `curl -d` says so of all that it sends: use `curl --json`, or name the type"
+                "; `curl -d` sends this type by default: use `curl --json`, or set Content-Type"
             )
         raise invalid("Content-Type", detail)
     return content_type
@@ -229,5 +229,5 @@ def _unique(pairs: list[tuple[Any, Any]]) -> None:
     for name, _ in pairs:
         if name in seen:
             text = name.decode("utf-8", "replace") if isinstance(name, bytes) else name
-            raise invalid(text[:100], "is there twice")
+            raise invalid(text[:100], "duplicate key")
         seen.add(name)

@@ -45,7 +45,7 @@ class Browsers:
         headers = request.headers
         host = headers.get("Host", "")
         if not self._is_own(host) and _is_of_browser(headers):
-            raise _refusal(f"a browser asks for {host[:200]!r}, which is no name of this node")
+            raise _refusal(f"browser request for unknown host name {host[:200]!r}")
         if "Sec-Fetch-Site" in headers or "Origin" in headers:
             self._check_page(request, host)
 
@@ -65,7 +65,7 @@ class Browsers:
         if _name(origin) in self._added or _plain(origin) in _plain_origins(request):
             request.allowed_origin = origin
             return
-        raise _refusal(f"a web page of another site ({origin[:200] or site}) may not ask this node")
+        raise _refusal(f"cross-site request from {origin[:200] or site} is not allowed")
 
 
 def _is_of_browser(headers: Mapping[str, str]) -> bool:
@@ -138,5 +138,5 @@ def _name(url: str) -> str:
 
 
 def _refusal(what: str) -> Problem:
-    detail = f"{what}; if it is to be, add the name to the setting http_hosts"
+    detail = f"{what}; to allow it, add the name to the setting http_hosts"
     return Problem("forbidden", detail, setting="http_hosts")

@@ -89,10 +89,10 @@ class HttpConnection(web.RequestHandler):
         if status != HTTPStatus.BAD_REQUEST:
             return super().handle_error(request, status, exc, message)
         reason = (message or "malformed").splitlines()[0][:200]
-        detail = f"this is no HTTP request: {reason}"
+        detail = f"invalid HTTP request: {reason}"
         if reason.startswith("Got more than"):
             detail = (
-                "its address, or a header, is longer than 8190 bytes: a QUERY is a GET with its"
+                "the URL or a header exceeds 8190 bytes: use QUERY, which is a GET with its"
                 " parameters in the body"
             )
         request_id = self._context.request_id(None)

@@ -72,7 +72,7 @@ class NotTaken(Exception):
     """The node that was asked has lost leadership, and did nothing."""
 
     def __init__(self, asked: str | None) -> None:
-        super().__init__(f"{asked} does not lead")
+        super().__init__(f"{asked} is not the leader")
         self.asked = asked
 
 
@@ -121,7 +121,7 @@ class Forwarder:
             async with self._leader_watch.until_deposed(replica, term):
                 return await self._send(request, body, base_url, timeout_s)
         except TimeoutError as error:
-            raise AnswerLost("another node leads now") from error
+            raise AnswerLost("the leader changed") from error
 
     async def _send(
         self, request: Request, body: bytes, base_url: str, timeout_s: float
@@ -251,7 +251,7 @@ class _Attempt:
                 )
         except AnswerLost as error:
             raise Problem(
-                "outcome_unknown", "the leader was asked and no answer came back"
+                "outcome_unknown", "no response from the leader to the forwarded request"
             ) from error
         if _is_not_taken(answer):
             raise NotTaken(asked)

@@ -44,7 +44,7 @@ def check_outline(raw: bytes, is_json: bool) -> None:
         raise invalid("records", f"expected at most {RECORDS_MAX}, got {len(body.records)}")
     parts = [body.records, *(part.records for part in body.appends)]
     if (count := sum(map(len, parts))) > RECORDS_MAX:
-        raise invalid("appends", f"at most {RECORDS_MAX} records in all; came {count}")
+        raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
     headers = _json_headers if is_json else _msgpack_headers
     check_header_counts([headers(record) for part in parts for record in part])
 

@@ -101,7 +101,7 @@ async def read_query(request: Request, wanted: type[Q]) -> Q:
     integers = _integers(wanted)
     for name, text in pairs:
         if name in came:
-            raise invalid(name, "this parameter is there twice")
+            raise invalid(name, "duplicate parameter")
         came[name] = int(text) if name in integers and _INTEGER.fullmatch(text) else text
     if _HEADERS in wanted.__struct_encode_fields__:
         named = [name for name in came if name.startswith("header.")]
@@ -120,7 +120,7 @@ def _parsed(raw: str) -> list[tuple[str, str]]:
             raw, keep_blank_values=True, errors="surrogateescape", max_num_fields=_PARAMETERS_MAX
         )
     except ValueError:
-        raise invalid("parameters", f"there are more than {_PARAMETERS_MAX}") from None
+        raise invalid("parameters", f"expected at most {_PARAMETERS_MAX}") from None
 
 
 _integers_of: dict[type[Query], frozenset[str]] = {}
@@ -150,7 +150,7 @@ def _is_integer(info: inspect.Type) -> bool:
 def waiting(request: Request) -> Iterator[None]:
     """Register a waiting read, as `Context.waiting` does; it is cancelled if its client leaves."""
     if request.transport is None:
-        raise ConnectionResetError("the client has gone")
+        raise ConnectionResetError("the client disconnected")
     with request.context.waiting(request.transport, request.caller):
         request.has_waited = True
         yield
@@ -163,9 +163,9 @@ async def reach_level(request: Request, query: LevelQuery) -> None:
     """
     bounded = query.consistency == "bounded"
     if bounded and isinstance(query.max_lag_ms, UnsetType):
-        raise invalid("max_lag_ms", "this parameter is needed with consistency=bounded")
+        raise invalid("max_lag_ms", "required with consistency=bounded")
     if not bounded and not isinstance(query.max_lag_ms, UnsetType):
-        raise invalid("max_lag_ms", "this parameter goes with consistency=bounded only")
+        raise invalid("max_lag_ms", "requires consistency=bounded")
     context = request.context
     if not context.has_caught_up:
         await started(context)

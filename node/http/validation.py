@@ -22,9 +22,9 @@ _MESSAGE = re.compile(r"(?P<text>.*?)(?: - at (?P<path>`\$[^`]*`))?", re.DOTALL)
 _STEP = re.compile(r"\.([^.\[\]`]+)|\[([0-9]+)\]|(\[\.\.\.\])")
 _FAULT = re.compile(r"(?:JSON is malformed: )?(?P<text>.*?)(?: \(byte (?P<at>\d+)\))?", re.DOTALL)
 _FAULTS: Final = {
-    "Input data was truncated": "it ends too early",
-    "object keys must be strings": "a name needs double quotes",
-    "trailing characters": "more follows than one value",
+    "Input data was truncated": "unexpected end of input",
+    "object keys must be strings": "object keys need double quotes",
+    "trailing characters": "unexpected data after the value",
 }
 """Plain wordings by msgspec's message."""
 _HALF_AT_END: Final = re.compile(rb'\\u[dD][89abAB]..[^"]*"')
@@ -55,7 +55,7 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
     if found := _UNKNOWN.fullmatch(text):
         known = _fields(wanted, steps)
         if home := _home(wanted, steps, found["name"]):
-            return invalid(_name([*steps, found["name"]]), f"belongs into {home}", nearest=home)
+            return invalid(_name([*steps, found["name"]]), f"belongs in {home}", nearest=home)
         name, near = _name([*steps, found["name"]]), nearest(found["name"], known)
         detail = unknown(what, found["name"], known)
         if instead := getattr(wanted, "INSTEAD", None):  # where else the name may belong
@@ -64,20 +64,20 @@ def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: st
             detail += f". {instead}"
         return invalid(name, detail, nearest=near)
     if found := _MISSING.fullmatch(text):
-        return invalid(_name([*steps, found["name"]]), f"this {what} is needed")
+        return invalid(_name([*steps, found["name"]]), f"missing required {what}")
     steps = _named(came, steps, text)
     value = _value_at(came, steps)
     detail = text.replace("`", "")
     if text.startswith("Invalid enum value"):
-        detail = f"wanted one of {', '.join(_choices(wanted, steps))}"
+        detail = f"expected one of {', '.join(_choices(wanted, steps))}"
     elif "datetime" in text:
-        detail = "Expected int (ms), or a time with its zone such as 2026-01-31T12:00:00Z"
+        detail = "Expected int (ms) or a time with a zone, such as 2026-01-31T12:00:00Z"
     elif what == "parameter" and isinstance(value, str) and _name(steps) in OFFSET_HINTS:
         detail = OFFSET_HINTS[_name(steps)]
     elif what == "field":
         detail = _in_words(detail, wanted, steps, value)
     if value is not NOTHING:
-        detail += f"; came {_excerpt(value)}"
+        detail += f"; got {_excerpt(value)}"
     return invalid(_name(steps) or "body", detail)
 
 
@@ -93,7 +93,7 @@ def _in_words(detail: str, wanted: type, steps: list[str | int | None], value: o
     if "text" in expected and type(value) in (int, float, bool):
         return f"{expected}: put it in quotes"
     if "text" in expected and isinstance(value, dict | list):
-        return f"{expected}: encode it as JSON into a text"
+        return f"{expected}: encode it as a JSON string"
     return expected
 
 
@@ -123,7 +123,7 @@ def fault_in_json(error: Exception, raw: bytes) -> str:
         at = len(raw) if fault["at"] is None else int(fault["at"])
         at -= fault["text"] == "trailing characters"  # the first of them was read
         if "surrogate" in fault["text"] or _HALF_AT_END.search(raw, len(raw) - 11):
-            text, at = "a lone surrogate is half a character", raw.rfind(b"\\u", 0, at)
+            text, at = "unpaired surrogate", raw.rfind(b"\\u", 0, at)
     start = raw.rfind(b"\n", 0, at) + 1
     column = len(raw[start:at].decode(errors="replace")) + 1
     line = raw.count(b"\n", 0, at) + 1

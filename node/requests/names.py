@@ -15,7 +15,7 @@ _KEY: Final = re.compile(r"[\x21-\x7e]{1,256}", re.ASCII)
 def checked_key(key: str, field: str) -> str:
     """Return an idempotency key. Raises Problem `invalid_request`."""
     if not _KEY.fullmatch(key):
-        raise invalid(field, "wanted 1 to 256 visible ASCII characters")
+        raise invalid(field, "expected 1 to 256 visible ASCII characters")
     return key
 
 
@@ -51,7 +51,7 @@ def checked_index(field: str, name: str) -> str:
     """Return the name of a secondary index. Raises Problem `invalid_request`."""
     if not INDEX_NAME.fullmatch(name):
         came = name if len(name) <= 64 else name[:63] + "…"
-        raise invalid(field, f"came {came!r}, wanted [a-z0-9][a-z0-9._-]{{0,63}}")
+        raise invalid(field, f"must match [a-z0-9][a-z0-9._-]{{0,63}}, got {came!r}")
     return name
 
 
@@ -59,11 +59,13 @@ def checked_patterns(field: str, text: str) -> str:
     """Return patterns of streams, separated by commas. Raises Problem `invalid_request`."""
     patterns = text.split(",")
     if len(patterns) > PATTERNS_MAX or text.count("*") > WILDCARDS_MAX:
-        raise invalid(field, f"wanted {PATTERNS_MAX:,} names and {WILDCARDS_MAX} times * at most")
+        raise invalid(
+            field, f"expected at most {PATTERNS_MAX:,} names and {WILDCARDS_MAX} wildcards"
+        )
     for each in patterns:
         if not _PATTERN.fullmatch(each):
-            wanted = "names of streams with * for any characters, such as orders-*,stock"
-            raise invalid(field, f"came {each[:128]!r}, wanted {wanted}")
+            wanted = "stream names with * as a wildcard, such as orders-*,stock"
+            raise invalid(field, f"expected {wanted}, got {each[:128]!r}")
     return text
 
 
@@ -72,7 +74,7 @@ def checked_position(field: str, name: str, *, writes: bool) -> str:
     if not is_order(name):
         return checked_name(field, name, writes=writes)
     if len(name) > ORDER_CHARS_MAX:
-        raise invalid(field, f"wanted patterns of {ORDER_CHARS_MAX:,} characters at most")
+        raise invalid(field, f"patterns exceed {ORDER_CHARS_MAX:,} characters")
     checked_patterns(field, name[1:])
     return name
 
@@ -81,7 +83,7 @@ def checked_name(field: str, name: str, *, writes: bool) -> str:
     """Return the name of a stream or group, or raise Problem: `invalid_request`, `forbidden`."""
     if not (GROUP_NAME if field == "group" else STREAM_NAME).fullmatch(name):
         came = name if len(name) <= 128 else name[:127] + "…"
-        raise invalid(field, f"came {came!r}, wanted letters, digits and . _ - up to 249")
+        raise invalid(field, f"expected up to 249 letters, digits and . _ -, got {came!r}")
     if writes and name.startswith("_"):
-        raise Problem("forbidden", f"{field} {name}: names that begin with _ are the system's")
+        raise Problem("forbidden", f"{field} {name}: names that begin with _ are reserved")
     return name

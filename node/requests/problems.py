@@ -31,40 +31,38 @@ class Row(NamedTuple):
 TABLE: Final[Mapping[str, Row]] = {
     "invalid_request": Row(
         400,
-        "The request is not valid",
-        "`detail` says what came and what is wanted.",
+        "Invalid request",
+        "`detail` says what was expected and what was received.",
         ("field", "nearest", "limit", "limit_count"),
     ),
     "unauthenticated": Row(
-        401, "Who asks is not known", "Send a token that is good: `Authorization: Bearer TOKEN`."
+        401, "Authentication required", "Send a valid token: `Authorization: Bearer TOKEN`."
     ),
     "forbidden": Row(
         403,
-        "This is not allowed",
-        "Not to this token, not to this web page, or to nobody: names that begin with _ are the"
-        " system's, and an immutable stream stays as it is.",
+        "Permission denied",
+        "The token or the web origin lacks permission, or the operation is never allowed: names"
+        " that begin with _ are reserved, and an immutable stream cannot be changed.",
         ("field", "setting"),
     ),
-    "not_found": Row(
-        404, "There is nothing at this address", "Nor a member or a token of this name.", ("node",)
-    ),
+    "not_found": Row(404, "Not found", "The path, member or token does not exist.", ("node",)),
     "unknown_stream": Row(
-        404, "There is no such stream", "Create it: nothing is created by an append.", ("stream",)
+        404, "No such stream", "Create it first: an append does not create a stream.", ("stream",)
     ),
     "unknown_key": Row(
         404,
         "No record has this key",
-        "Or its newest record is a tombstone, at the offset `deleted_at`.",
+        "The key is absent, or its newest record is a tombstone at the offset `deleted_at`.",
         ("deleted_at",),
     ),
     "unknown_index": Row(
         404,
-        "There is no such index",
-        "`GET …/indexes` lists those of a stream.",
+        "No such index",
+        "`GET …/indexes` lists a stream's indexes.",
         ("stream", "index"),
     ),
     "unknown_group": Row(
-        404, "There is no such group", "It begins with its first commit or lease.", ("group",)
+        404, "No such group", "A group is created by its first commit or lease.", ("group",)
     ),
     "unknown_idempotency_key": Row(
         404,
@@ -73,76 +71,80 @@ TABLE: Final[Mapping[str, Row]] = {
         ("window_start",),
     ),
     "method_not_allowed": Row(
-        405, "This address does not take this method", "The header `Allow` names those it takes."
+        405, "Method not allowed", "The `Allow` header lists the supported methods."
     ),
     "stream_exists": Row(
         409,
-        "The stream exists with another config",
-        "`differs` says which settings it never had. `PATCH` changes them.",
+        "The stream exists with a different config",
+        "`differs` lists the requested values that the stream never had. `PATCH` changes them.",
         ("stream", "differs"),
     ),
     "idempotency_conflict": Row(
         409,
         "The key was used for other records",
-        "A key stands for one append. The first one's records begin at `first_offset`.",
+        "A key identifies one append. The original append's records begin at `first_offset`.",
         ("first_offset",),
     ),
     "out_of_order_sequence": Row(
-        409, "The sequence is not the next one", "`expected` is.", ("expected",)
+        409,
+        "Out-of-order sequence number",
+        "`expected` is the next sequence number.",
+        ("expected",),
     ),
     "producer_fenced": Row(
         409,
         "A newer epoch of this producer exists",
-        "Somebody registered under its name since: stop.",
+        "Another producer has registered under the same name. Stop this one.",
         ("epoch",),
     ),
     "producer_expired": Row(
-        409, "The producer is not known any more", "It appended nothing for 7 days: register again."
+        409, "The producer has expired", "It appended nothing for 7 days: register again."
     ),
     "lease_lost": Row(
         409,
-        "Somebody else holds the lease",
-        "Or held it since: `member`, for `expires_in_ms` more unless it renews it. Or, of a"
-        " transaction, the record at `offset` is done, or another worker's.",
+        "Another member holds the lease",
+        "`member` holds it for another `expires_in_ms` unless it renews it, or has held it in the"
+        " meantime. In a transaction: the job at `offset` is done, or belongs to another worker.",
         ("member", "expires_in_ms", "offset"),
     ),
     "membership_conflict": Row(
         409,
-        "Another membership change is under way",
-        "Or this one cannot be: `detail` says what is in the way.",
+        "Membership change conflict",
+        "Another change is in progress, or this one is not possible: `detail` says why.",
         ("node",),
     ),
     "limit_reached": Row(
         409,
-        "There is as much of this as there may be",
-        "`detail` says of what, and what to do. Asking again does not help. `cute doctor` tells it"
-        " before.",
+        "Limit reached",
+        "`detail` names the limit and what to do. Retrying does not help. `cute doctor` warns in"
+        " advance.",
         ("limit", "limit_count"),
     ),
     "stream_replaced": Row(
         410,
-        "Another stream has this name now",
-        "It was created again, and groups start at its first record; or it was restored, alone or"
-        " with the cluster, may lack the newest records, and groups keep their places.",
+        "The stream was replaced",
+        "Either it was recreated, and groups start at its first record; or it was restored, alone"
+        " or with the cluster, in which case it may lack the newest records and groups keep their"
+        " offsets.",
         ("stream", "stream_id", "id"),
     ),
     "session_lost": Row(
         410,
-        "Who asks remembers another cluster",
-        "Indexes, producers and leases of it mean nothing here: begin a new session.",
+        "The session belongs to another cluster",
+        "Its Raft indexes, producers and leases are not valid here: start a new session.",
         ("cluster_id",),
     ),
     "offset_trimmed": Row(
         410,
         "Records at this offset were removed",
-        "Go on at `log_start_offset`, and know that there is a gap.",
+        "Continue at `log_start_offset`; the records in between are gone.",
         ("log_start_offset", "high_watermark"),
     ),
     "condition_failed": Row(
         412,
         "A condition of the request does not hold",
-        "`actual` is the conflicting offset, or -1 if the condition cannot be proved. Read again,"
-        " and decide again.",
+        "`actual` is the conflicting offset, or -1 if the condition cannot be proved. Read the"
+        " current state before retrying.",
         ("actual", "high_watermark", "id", "stream"),
     ),
     "record_too_large": Row(
@@ -151,7 +153,9 @@ TABLE: Final[Mapping[str, Row]] = {
         "The stream's `max.message.bytes` is the limit.",
         ("limit_bytes",),
     ),
-    "batch_too_large": Row(413, "The batch is too large", "Send it in parts.", ("limit_bytes",)),
+    "batch_too_large": Row(
+        413, "The batch is too large", "Split it into smaller batches.", ("limit_bytes",)
+    ),
     "beyond_high_watermark": Row(
         416,
         "Nothing is committed at this offset yet",
@@ -160,51 +164,52 @@ TABLE: Final[Mapping[str, Row]] = {
     ),
     "throttled": Row(
         429,
-        "Too much is under way",
-        "Wait as long as `Retry-After` says, and send less at a time.",
+        "Too many requests",
+        "Wait for `Retry-After`, and reduce the load.",
         ("limit_bytes", "waiting_bytes"),
         retryable=True,
     ),
-    "not_implemented": Row(501, "This is not built yet", "Nothing was done.", ("field",)),
+    "not_implemented": Row(501, "Not implemented", "Nothing was done.", ("field",)),
     "no_leader": Row(
         503,
-        "No leader took the request",
-        "An election takes about a second. Ask again, any node.",
+        "No leader available",
+        "An election takes about a second. Retry on any node.",
         ("leader", "leader_http"),
         retryable=True,
     ),
     "not_ready": Row(
         503,
-        "This node cannot answer now",
-        "`reason` says why. Ask another node.",
+        "Node not ready",
+        "`reason` says why. Try another node.",
         ("reason", "waits_for", "stream", "offset", "covered", "high_watermark"),
         retryable=True,
     ),
     "not_caught_up": Row(
         503,
         "This node has not applied that index yet",
-        "Ask again, or another node. With `log_end` no node will: begin a new session.",
+        "Retry, here or on another node. If `log_end` is present, no node has that index: start a"
+        " new session.",
         ("applied_index", "log_end"),
         retryable=True,
     ),
     "too_stale": Row(
         503,
-        "This node is further behind than asked for",
-        "Ask another node, or allow more with `max_lag_ms`.",
+        "This node's lag exceeds the requested bound",
+        "Try another node, or raise `max_lag_ms`.",
         ("lag_ms", "max_lag_ms"),
         retryable=True,
     ),
-    "shutting_down": Row(503, "This node is stopping", "Ask another node.", retryable=True),
+    "shutting_down": Row(503, "This node is stopping", "Try another node.", retryable=True),
     "outcome_unknown": Row(
         504,
-        "It may have been written or not",
-        "Send it again with the same `Idempotency-Key` or producer sequence: it happens once.",
+        "The write may or may not have been applied",
+        "Retry with the same `Idempotency-Key` or producer sequence: it is applied only once.",
         retryable=True,
     ),
     "disk_full": Row(
         507,
         "The disk is full",
-        "Of the leader or of a majority. Clears by itself once there is room again.",
+        "The leader or a majority of nodes is out of disk space. Clears once space is freed.",
         ("free_bytes",),
         retryable=True,
     ),
@@ -338,10 +343,8 @@ def problem_of(error: Exception, *, writes: bool) -> Problem:
     if isinstance(error, ReplicationError):
         return Problem(error.code, error.detail, **error.facts)
     if writes:
-        return Problem("outcome_unknown", "this node failed while it handled the request")
-    return Problem(
-        "not_ready", "this node failed while it handled the request; another one may answer"
-    )
+        return Problem("outcome_unknown", "internal error while handling the request")
+    return Problem("not_ready", "internal error while handling the request; try another node")
 
 
 def describe(problem: Problem, request_id: str) -> dict[str, object]:

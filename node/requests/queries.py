@@ -18,9 +18,9 @@ INTEGER_MAX: Final = 2**63 - 1
 TIMEOUT_MS_DEFAULT: Final = 10_000
 
 OFFSET_HINTS: Final = {
-    "offset": "an offset is wanted; timestamp= takes a time",
-    "until": "an offset is wanted, not a time. A read with timestamp=TIME&limit=1 gives the offset"
-    " of a time: that of its record, or high_watermark if it has none",
+    "offset": "expected an offset (use timestamp= for a time)",
+    "until": "expected an offset, not a time (to find the offset of a time, read with"
+    " timestamp=TIME&limit=1 and take the record's offset, or high_watermark if there is none)",
 }
 """Refusals of a time, by the parameter that takes only offsets."""
 
@@ -100,7 +100,7 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
 
     def __post_init__(self) -> None:
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
-            raise invalid("until", f"{OFFSET_HINTS['until']}; came {self.until}")
+            raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
 
     @property
     def key_bytes(self) -> bytes | None:

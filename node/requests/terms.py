@@ -73,12 +73,12 @@ def check_size(queries: Iterable[Items], field: str) -> None:
     for item in chain.from_iterable(queries):
         count += sum(len(term.among) if term.among else 1 for term in item) or 1
         if count > VALUES_IN_ALL_MAX:
-            raise invalid(field, f"at most {VALUES_IN_ALL_MAX} values in all")
+            raise invalid(field, f"expected at most {VALUES_IN_ALL_MAX} values in total")
 
 
 def _term_of(term: Term, field: str) -> AskedTerm:
     if (term.eq is UNSET) == (term.among is UNSET):
-        raise invalid(f"{field}.eq", "one of eq and in is wanted")
+        raise invalid(f"{field}.eq", "specify exactly one of eq and in")
     given = [term.eq] if term.eq is not UNSET else term.among or []
     index = checked_index(f"{field}.index", term.index)
     return AskedTerm(index, [_typed(each, term.type or "text", field) for each in given])
@@ -92,7 +92,7 @@ def _typed(value: TermValue, strings: TermType, field: str) -> tuple[bytes, Term
         except ValueError as error:
             raise invalid(field, f"b64 is not base64: {error}") from error
     if isinstance(value, float) and not math.isfinite(value):
-        raise invalid(field, "a finite number is wanted")
+        raise invalid(field, "expected a finite number")
     if isinstance(value, str):
         return value.encode(), strings
     return msgspec.json.encode(value), "auto"

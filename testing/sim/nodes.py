@@ -43,7 +43,7 @@ WRITE_S: Final = 0.0001
 SYNC_S: Final = 0.001
 EXPECTED_ERRORS: Final = (
     "fetched snapshot is invalid",
-    "an administrative act is missing in _audit",
+    "cannot write an audit event to _audit",
 )
 """Errors that a sound node logs under faults; any other one fails the seed."""
 

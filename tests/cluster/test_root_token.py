@@ -51,10 +51,10 @@ async def follow_the_runbook(cluster: ProcessCluster, file: Path) -> None:
 
             appending = group.create_task(append())
             await book.do(2)
-            await until(lambda: all_said("settings are read again", 1), "all nodes to take both")
+            await until(lambda: all_said("settings reloaded", 1), "all nodes to take both")
             await leaked.produce("orders", "still good")
             await book.do()
-            await until(lambda: all_said("settings are read again", 2), "all to take one")
+            await until(lambda: all_said("settings reloaded", 2), "all to take one")
             with pytest.raises(Unauthenticated):
                 await leaked.produce("orders", "no more")
             appending.cancel()

@@ -45,7 +45,7 @@ def service(machine: Machine) -> dict[str, str]:
 
 async def test_the_service_starts_comes_back_and_stops(machine: Machine) -> None:
     def leads() -> bool:
-        return service(machine).get("StatusText") == "leads the cluster"
+        return service(machine).get("StatusText") == "leader"
 
     await until(lambda: "ActiveState" in service(machine), "the machine boots", START_S)
     machine.run("useradd", "--system", "--no-create-home", "cute")
@@ -71,10 +71,10 @@ async def check_reloads(machine: Machine) -> None:
     settings.write_text(SETTINGS + "log_level = 'loud'\n")
     assert "Job for cute.service failed" in machine.run("systemctl", "reload", "cute")
     journal = machine.run("journalctl", "--unit", "cute", "--output", "cat")
-    assert "'loud' is none of debug, info, warning, error" in journal
+    assert "expected one of debug, info, warning, error; got 'loud'" in journal
     settings.write_text(SETTINGS + "http = '127.0.0.1:8102'\n")
     assert machine.run("systemctl", "reload", "cute") == ""
-    told = "leads the cluster; a restart is needed for http"
+    told = "leader; a restart is needed for http"
     await until(lambda: service(machine)["StatusText"] == told, "the node to say what waits")
     assert service(machine)["NRestarts"] == "1"
     settings.write_text(SETTINGS)
@@ -107,9 +107,7 @@ async def test_the_service_starts_on_what_root_has_recovered_or_restored(machine
             done = cute(*force, "--confirm", cute(*force).split("--confirm ")[-1])
         assert "n1 is the new cluster" in done
         machine.run("systemctl", "start", "cute")
-        await until(
-            lambda: service(machine).get("StatusText") == "leads the cluster", "it leads", START_S
-        )
+        await until(lambda: service(machine).get("StatusText") == "leader", "it leads", START_S)
         machine.run("systemctl", "stop", "cute")
 
 

@@ -246,17 +246,21 @@ async def test_strangers_hear_nothing_of_how_a_node_is(guarded: Any) -> None:
 @pytest.mark.parametrize(
     ("role", "stream", "missing"),
     [
-        ("read", "accounts", "none of its patterns names the stream accounts"),
-        ("write", "orders", "it takes the role write"),
-        ("write", "accounts", "it takes the role write and none of its patterns names the stream"),
-        ("read", "_audit", "it takes the role admin"),
+        ("read", "accounts", "none of its patterns matches the stream accounts"),
+        ("write", "orders", "requires the role write"),
+        (
+            "write",
+            "accounts",
+            "requires the role write and none of its patterns matches the stream",
+        ),
+        ("read", "_audit", "requires the role admin"),
     ],
 )
 def test_who_may_not_do_it_learns_what_is_missing(role: Any, stream: str, missing: str) -> None:
     token = Token("colleague", bytes(32), "read", ("orders",), (), None, None, None)
     with pytest.raises(Problem) as refused:
         Caller("colleague", "read", token).check(role, stream=stream)
-    assert refused.value.detail.startswith(f"the token colleague may not do this: {missing}")
+    assert refused.value.detail.startswith(f"the token colleague lacks permission: {missing}")
 
 
 async def test_no_part_of_a_transaction_goes_beyond_the_token(

@@ -88,7 +88,7 @@ async def test_older_nodes_have_it_found_by_the_client(
 
     async def older(app: App, request: Any) -> Any:
         if request.method == "QUERY":
-            raise Problem("method_not_allowed", "QUERY is not taken here, GET, POST is")
+            raise Problem("method_not_allowed", "expected one of GET, POST; got QUERY")
         return await respond(app, request)
 
     monkeypatch.setattr(App, "_respond", older)
@@ -118,4 +118,4 @@ async def test_a_long_query_is_taken_apart_on_a_thread(
 
 async def test_what_does_not_fit_an_address_is_told_another_way(node: Any) -> None:
     problem = await node.refused("GET", f"{RECORDS}?key={'k' * 9000}", "invalid_request")
-    assert "a QUERY is a GET with its parameters in the body" in problem["detail"]
+    assert "QUERY, which is a GET with its parameters in the body" in problem["detail"]

@@ -207,7 +207,7 @@ async def test_what_cannot_be_noted_is_counted_and_logged(
     act = audit.Act(1, "ops", HOST, "DELETE /v1/streams/orders", None, audit.DONE, "r", "n1")
     await bare_node.context.audit.note(bare_node.replica, act)
     assert bare_node.context.audit.lost == 1
-    (line,) = [each for each in caplog.records if "missing in _audit" in each.message]
+    (line,) = [each for each in caplog.records if "audit event to _audit" in each.message]
     assert (vars(line)["who"], vars(line)["request"]) == ("ops", "DELETE /v1/streams/orders")
 
 

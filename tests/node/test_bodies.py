@@ -92,7 +92,7 @@ def test_what_is_no_msgpack_is_refused(raw) -> None:
 def test_two_values_under_one_name_are_refused(raw, name) -> None:
     problem = refused(raw)
     assert problem.facts["field"] == name
-    assert "twice" in problem.detail
+    assert "duplicate" in problem.detail
 
 
 @pytest.mark.parametrize(
@@ -138,9 +138,9 @@ def test_a_field_that_may_be_left_out_does_not_hide_another_that_is_there_twice(
         b'{"id":"a","raft":"h:1","raft":"h:2","role":"voter"}',
         b'{"id":"a","raft":"h:1","role":"voter","role":"learner"}',
     ):
-        with pytest.raises(Problem, match="twice"):
+        with pytest.raises(Problem, match="duplicate"):
             decode_body(raw, JSON, form)
-    with pytest.raises(Problem, match="twice"):
+    with pytest.raises(Problem, match="duplicate"):
         decode_body(b"\x83\xa2id\xa1a\xa4raft\xa1b\xa4raft\xa5abcde", MSGPACK, form)
     for role in ("voter", "learner"):
         raw = json.dumps({"id": "a", "raft": "h:1", "role": role}).encode()
@@ -149,7 +149,7 @@ def test_a_field_that_may_be_left_out_does_not_hide_another_that_is_there_twice(
 
 def test_a_map_whose_key_is_an_array_is_no_value() -> None:
     body = decode(b"\x81\xa7records\x91\x81\xa5value\x81\x91\xd9\x01a\x01", MSGPACK)
-    with pytest.raises(Problem, match="wanted bin, str or nil"):
+    with pytest.raises(Problem, match="expected bin, str or nil"):
         records_of(body)
 
 
@@ -173,7 +173,7 @@ def test_msgpack_takes_nothing_else_for_a_value(value, came) -> None:
     body = decode(pack({"records": [{"value": value}]}), MSGPACK)
     with pytest.raises(Problem) as problem:
         records_of(body)
-    assert problem.value.detail == f"records[0].value: wanted bin, str or nil; came {came}"
+    assert problem.value.detail == f"records[0].value: expected bin, str or nil, got {came}"
 
 
 @pytest.mark.parametrize("field", [b"\xa5value\xa2a\xff", b"\xa5value\xc0\xa3key\xa1\xff"])
@@ -215,19 +215,19 @@ def test_a_refusal_is_short_whatever_came() -> None:
     ("raw", "detail"),
     [
         ('{"records":[{"value":"a"},]}', "trailing comma in array, at line 1, column 27"),
-        ("{'records':[]}", "a name needs double quotes, at line 1, column 2"),
+        ("{'records':[]}", "object keys need double quotes, at line 1, column 2"),
         ('{\n "records": [\n  {"value": "ä" "key": "b"}]}', "at line 3, column 17"),
-        ('{"records":[{"value":"a"}]}\n{}', "more follows than one value, at line 2, column 1"),
-        (r'{"records":[{"value":"\ud800"}]}', "half a character, at line 1, column 23"),
-        (r'{"records":[{"value":"\udc00 and more"}]}', "half a character, at line 1, column 23"),
-        (r'{"records":[{"value":"\ud83d\ude', "it ends too early, at line 1"),
-        ('{"records":[', "it ends too early, at line 1, column 13"),
+        ('{"records":[{"value":"a"}]}\n{}', "unexpected data after the value, at line 2, column 1"),
+        (r'{"records":[{"value":"\ud800"}]}', "unpaired surrogate, at line 1, column 23"),
+        (r'{"records":[{"value":"\udc00 and more"}]}', "unpaired surrogate, at line 1, column 23"),
+        (r'{"records":[{"value":"\ud83d\ude', "unexpected end of input, at line 1"),
+        ('{"records":[', "unexpected end of input, at line 1, column 13"),
         (b'{"records":[{"value":"caf\xe9"}]}', "byte 0xe9 is not UTF-8, at line 1, column 26"),
-        ('[{"value":"a"}]', 'such as {"records": …}; came an array of 1'),
-        ('{"value":"a"}', "belongs into records"),
-        ('{"records":[{"value":1}]}', "text or null: put it in quotes; came 1"),
-        ('{"records":[{"value":{"a":1}}]}', "encode it as JSON into a text"),
-        ('{"records":[{"headers":{"a":"b","n":null}}]}', "headers.n: Expected text; came null"),
+        ('[{"value":"a"}]', 'such as {"records": …}; got an array of 1'),
+        ('{"value":"a"}', "belongs in records"),
+        ('{"records":[{"value":1}]}', "text or null: put it in quotes; got 1"),
+        ('{"records":[{"value":{"a":1}}]}', "encode it as a JSON string"),
+        ('{"records":[{"headers":{"a":"b","n":null}}]}', "headers.n: Expected text; got null"),
     ],
 )
 def test_a_refusal_says_what_helps_and_where(raw: bytes | str, detail: str) -> None:

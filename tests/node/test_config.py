@@ -73,7 +73,7 @@ def test_a_file_is_taken_as_programs_save_it(tmp_path, encoding) -> None:
 
 
 def test_a_text_without_quotes_is_told(tmp_path) -> None:
-    with pytest.raises(ConfigError, match=r"line 2, column 8.*stands in quotes"):
+    with pytest.raises(ConfigError, match=r"line 2, column 8.*strings need quotes"):
         load(config=file(tmp_path, 'id = "n1"\ndata = /var/lib/cute'))
 
 
@@ -105,7 +105,7 @@ def test_a_tilde_is_the_home_folder_in_every_path(tmp_path, monkeypatch) -> None
 
 @pytest.mark.parametrize("place", ["s3:/data", "s3://data", "nas:/data", "me@nas:data", r"C:\data"])
 def test_a_place_elsewhere_is_no_data_folder(place) -> None:
-    with pytest.raises(ConfigError, match=r"data .*no path on this machine"):
+    with pytest.raises(ConfigError, match=r"data .*not a local path"):
         load(data=place)
 
 
@@ -166,7 +166,7 @@ def test_an_unreadable_file_is_named(tmp_path) -> None:
 
 
 def test_a_file_that_is_no_toml_is_named(tmp_path) -> None:
-    with pytest.raises(ConfigError, match="is not TOML"):
+    with pytest.raises(ConfigError, match="is not valid TOML"):
         load(config=file(tmp_path, "id = "))
 
 
@@ -212,7 +212,7 @@ def test_a_duration_in_big_m_still_starts_a_node_and_is_told(tmp_path, caplog) -
     assert (config.checkpoint_period, config.wal_segment_bytes) == (360_000, 8_000_000)
     (told,) = caplog.messages
     assert "checkpoint_period" in told
-    assert "counts as minutes" in told
+    assert "interpreted as minutes" in told
     assert changed_texts(config) == ["wal_segment_bytes=8000000", "checkpoint_period=360s"]
 
 
@@ -223,7 +223,7 @@ def test_a_wrong_value_in_big_m_is_named_as_it_was_written(setting) -> None:
 
 
 def test_an_id_outside_of_the_cluster_is_refused() -> None:
-    with pytest.raises(ConfigError, match="'n9' is not one of the cluster's: n1"):
+    with pytest.raises(ConfigError, match="'n9' is not among the nodes in cluster: n1"):
         load(id="n9")
 
 
@@ -286,4 +286,4 @@ def test_the_command_has_a_flag_for_every_setting_and_an_example() -> None:
 def test_wrong_settings_end_the_command_with_status_2() -> None:
     result = CliRunner().invoke(node, ["--id", "n1", "--data", "x", "--cluster", "n2=127.0.0.1:1"])
     assert result.exit_code == 2
-    assert "'n1' is not one of the cluster's" in result.output
+    assert "'n1' is not among the nodes in cluster" in result.output

@@ -125,7 +125,7 @@ async def test_a_setting_that_is_not_built_is_refused_not_pretended(node) -> Non
     )
     assert (problem["status"], problem["field"]) == (501, "config.durability")
     assert "durability" in problem["detail"]
-    assert "not built yet" in problem["detail"]
+    assert "not implemented" in problem["detail"]
     await node.refused("GET", "/v1/streams/orders", "unknown_stream")
 
 

@@ -127,7 +127,7 @@ async def test_sighup_makes_it_read_its_settings_again(tmp_path, ports) -> None:
             while not lines or lines[-1].get("changed") != ["polls_max"]:
                 lines.append(json.loads(await started.stderr.readline()))
         await ready(session, base_url)
-    assert "the old settings stay in use" not in {line["event"] for line in lines}
+    assert "reload failed; keeping the old settings" not in {line["event"] for line in lines}
 
 
 async def test_a_folder_in_use_is_refused_with_status_1(tmp_path, ports) -> None:
@@ -208,6 +208,6 @@ async def test_a_node_may_open_all_files_that_its_limit_allows(tmp_path, ports) 
         assert resource.prlimit(started.pid, resource.RLIMIT_NOFILE) == (512, 512)
         started.send_signal(signal.SIGTERM)
         _, logged = await ended(started)
-    warned = next(line for line in logged if line["event"] == "few open files allowed")
+    warned = next(line for line in logged if line["event"] == "open file limit is too low")
     assert warned["allowed"] == 512
     assert warned["wanted"] > 512

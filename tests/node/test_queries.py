@@ -42,19 +42,19 @@ def test_redirect_is_known_to_every_request() -> None:
 @pytest.mark.parametrize(
     ("query", "field", "detail"),
     [
-        ("limit=0", "limit", "Expected int >= 1; came 0"),
-        ("limit=x", "limit", "Expected int, got str; came 'x'"),
-        ("limit=", "limit", "came ''"),
-        ("limit=1_0", "limit", "came '1_0'"),
-        ("limit=%D9%A1", "limit", "came"),
-        ("offset=0x10", "offset", "came '0x10'"),
-        ("order=up", "order", "wanted one of asc, desc; came 'up'"),
-        ("redirect=yes", "redirect", "came 'yes'"),
-        ("limit=1&limit=1", "limit", "there twice"),
+        ("limit=0", "limit", "Expected int >= 1; got 0"),
+        ("limit=x", "limit", "Expected int, got str; got 'x'"),
+        ("limit=", "limit", "got ''"),
+        ("limit=1_0", "limit", "got '1_0'"),
+        ("limit=%D9%A1", "limit", "got"),
+        ("offset=0x10", "offset", "got '0x10'"),
+        ("order=up", "order", "expected one of asc, desc; got 'up'"),
+        ("redirect=yes", "redirect", "got 'yes'"),
+        ("limit=1&limit=1", "limit", "duplicate parameter"),
         ("reverse=true", "reverse", "'order', as in order=desc"),
         ("since=-10m", "since", "'timestamp'"),
         ("until=today", "until", "timestamp=TIME&limit=1"),
-        ("offset=2026-01-31T12:00Z", "offset", "timestamp= takes a time"),
+        ("offset=2026-01-31T12:00Z", "offset", "use timestamp= for a time"),
         ("Limit=1", "Limit", "'limit'"),
     ],
 )
@@ -76,7 +76,7 @@ def test_a_time_in_ms_is_no_offset_to_end_at() -> None:
     now = time.time_ns() // 1_000_000
     with pytest.raises(Problem) as refused:
         parse(f"timestamp=-1h&until={now}")
-    assert "an offset is wanted, not a time" in refused.value.detail
+    assert "expected an offset, not a time" in refused.value.detail
     for no_end in (2**31, 10**12, 2**40, 2**53, 2**62):
         assert parse(f"until={no_end}").until == no_end
     assert parse(f"offset={now - 5}&until={now}").until == now

@@ -48,7 +48,7 @@ def test_what_is_no_such_line_is_refused_without_showing_it(file, content) -> No
     file.write_bytes(content)
     with pytest.raises(ConfigError) as refused:
         token_in(file)
-    assert str(refused.value).startswith(f"root_token_file: {file}: wanted one line")
+    assert str(refused.value).startswith(f"root_token_file: {file}: expected one line")
     assert "s3" not in str(refused.value)
 
 
@@ -56,7 +56,7 @@ def test_what_is_no_such_line_is_refused_without_showing_it(file, content) -> No
 def test_quotes_and_a_name_in_front_are_warned_of(file, content, caplog) -> None:
     file.write_bytes(content)
     assert token_in(file) == content.decode().strip()
-    assert "count as a part of the token" in caplog.text
+    assert "are treated as part of the token" in caplog.text
     assert "s3" not in caplog.text
 
 

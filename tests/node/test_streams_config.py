@@ -57,7 +57,7 @@ def test_what_retention_keeps_is_set_by_age_bytes_or_count() -> None:
 
 @pytest.mark.parametrize("name", [n for n, s in STREAM_SETTINGS.items() if not s.is_built])
 def test_a_setting_that_is_not_built_takes_nothing_but_its_default(name) -> None:
-    with pytest.raises(SettingNotBuilt, match="not built yet") as refused:
+    with pytest.raises(SettingNotBuilt, match="not implemented") as refused:
         complete_stream_config({name: OTHER_THAN_DEFAULT[name]})
     assert refused.value.name == name
 

@@ -55,7 +55,7 @@ async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
 async def test_who_speaks_no_tls_is_told_so(node) -> None:
     plain = node.config.http_url.replace("https", "http")
     async with AsyncClient(plain) as log:
-        with pytest.raises(InvalidRequest, match="speaks TLS: connect to https://"):
+        with pytest.raises(InvalidRequest, match="requires TLS: connect to https://"):
             await log.produce("orders", b"secret")
 
 

@@ -77,7 +77,7 @@ async def get_segment(request: Request, query: SegmentQuery) -> web.Response:
     backups = request.context.live_replica().backups
     data = await backups.segment(query.stream, name, query.position, query.max_bytes)
     if data is None:
-        raise Problem("not_found", "this segment is not here, or not any more")
+        raise Problem("not_found", "no such segment on this node; it may have been removed")
     return web.Response(body=data, content_type=BYTES)
 
 

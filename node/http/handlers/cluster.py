@@ -105,7 +105,7 @@ async def add_member(request: Request, query: WriteQuery, body: MemberBody) -> w
     Answers once the node has caught up and has its role.
     """
     if not NODE_ID.fullmatch(body.id):
-        raise invalid("id", "letters, digits and . _ - up to 63, as in 'n1'")
+        raise invalid("id", "expected up to 63 letters, digits and . _ -, as in 'n1'")
     context = request.context
     is_open = context.config.insecure or context.config.is_guarded
     address = _raft_address(body.raft, is_open=is_open)
@@ -123,7 +123,7 @@ def _raft_address(text: str, *, is_open: bool) -> Address:
         raise invalid("raft", str(error)) from error
     if not is_open and not is_loopback(address[0]):
         raise invalid(
-            "raft", "no loopback address: the nodes need TLS and a root token, or insecure = true"
+            "raft", "not a loopback address: this requires TLS and a root token, or insecure = true"
         )
     return address
 

@@ -163,7 +163,7 @@ def _resumed(request: Request) -> int | None:
     if given is None:
         return None
     if not _EVENT_ID.fullmatch(given):
-        raise invalid("Last-Event-ID", "wanted the offset of a record")
+        raise invalid("Last-Event-ID", "expected a record offset")
     return int(given) + 1
 
 

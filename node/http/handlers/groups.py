@@ -84,11 +84,11 @@ async def put_offset(request: Request, query: WriteQuery, body: CommitBody) -> w
     if isinstance(body.open, UnsetType):
         return answer(request, await replica.groups.commit_offset(commit, timeout_s=timeout_s))
     if is_order(stream):
-        raise invalid("open", "workers share one stream, not the one order")
+        raise invalid("open", "workers require a single stream, not the global order")
     if lease is None:
-        raise invalid("lease", "this field is needed with open")
+        raise invalid("lease", "required with open")
     if any(low >= high for low, high in pairwise([*body.open, body.offset])):
-        raise invalid("open", "offsets that ascend, all below offset, are wanted")
+        raise invalid("open", "expected ascending offsets, all below offset")
     return answer(request, await replica.jobs.reopen(commit, body.open, timeout_s=timeout_s))
 
 
@@ -122,7 +122,7 @@ async def release_lease(request: Request, query: WriteQuery, body: ReleaseBody) 
     lease = lease_number(body.lease)
     member = None if isinstance(body.member, UnsetType) else body.member
     if lease is None and member is None:
-        raise invalid("lease", "this field is needed, or member")
+        raise invalid("lease", "specify lease or member")
     replica = request.context.live_replica()
     await replica.groups.release_lease(
         group, stream, lease=lease, member=member, timeout_s=query.timeout_ms / 1000

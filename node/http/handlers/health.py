@@ -61,7 +61,7 @@ async def readyz(request: Request) -> web.Response:
         waits_for = context.replica.status.waits_for() if context.replica is not None else {}
         detail = f"this node is not ready: {reason}"
         if waits_for:
-            detail += "; it waits for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
+            detail += "; waiting for " + ", ".join(f"{n} ({why})" for n, why in waits_for.items())
         raise Problem("not_ready", detail, reason=reason, waits_for=waits_for)
     damaged = context.live_replica().status.damaged(DAMAGED_MAX)
     return answer(request, Ready("ready", damaged, lag_ms))

@@ -53,7 +53,7 @@ async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web
     try:
         source_of(body.on)
     except ValueError as error:
-        raise invalid("on", f"{error}; came {body.on[:80]!r}") from None
+        raise invalid("on", f"{error}, got {body.on[:80]!r}") from None
     replica = request.context.live_replica()
     info, created = await replica.indexes.create(
         stream,

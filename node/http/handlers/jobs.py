@@ -192,11 +192,11 @@ def _dead_letters(body: WorkBody, stream: str) -> DeadLetters | None:
     if isinstance(attempts, UnsetType) and isinstance(name, UnsetType):
         return None
     if isinstance(attempts, UnsetType):
-        raise invalid("attempts", "this field is needed with dead_letters")
+        raise invalid("attempts", "required with dead_letters")
     if isinstance(name, UnsetType):
-        raise invalid("dead_letters", "this field is needed with attempts: no record is dropped")
+        raise invalid("dead_letters", "required with attempts, so that no record is dropped")
     if name == stream:
-        raise invalid("dead_letters", "wanted another stream than that of the jobs")
+        raise invalid("dead_letters", "must differ from the stream that holds the jobs")
     return DeadLetters(checked_name("dead_letters", name, writes=True), attempts)
 
 

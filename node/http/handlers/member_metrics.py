@@ -16,17 +16,17 @@ def voters(status: ClusterStatus) -> Iterator[Metric]:
     roomy = sum(node.id not in short for node in heard)
     is_refused = status.leader in short or (bool(short) and 2 * roomy <= len(voting))
     yield GaugeMetricFamily(
-        "cute_voters", "Nodes that count for what is acknowledged.", value=len(voting)
+        "cute_voters", "Nodes that count towards the quorum.", value=len(voting)
     )
     yield GaugeMetricFamily(
         "cute_voters_heard",
-        "Voters that this node hears, itself included. A majority is needed: look"
-        " closer when no more than that is left.",
+        "Voters that this node hears from, including itself. Investigate when only a bare majority"
+        " is left.",
         value=len(heard),
     )
     yield GaugeMetricFamily(
         "cute_appends_refused",
-        "The disk of the leader, or of a majority, is short of room. Look closer when it is not 0.",
+        "The disk of the leader, or of a majority, is low on space. Investigate when it is not 0.",
         value=status.leader is not None and is_refused,
     )
 
@@ -37,8 +37,8 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
     )
     match = GaugeMetricFamily(
         "cute_peer_match_index",
-        "Newest entry durable on the peer, known to the leader only. Look closer when it"
-        " stays behind.",
+        "Newest entry that is durable on the peer; known only to the leader. Investigate when it"
+        " keeps lagging.",
         labels=("peer",),
     )
     clocks = GaugeMetricFamily(
@@ -59,7 +59,7 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
     yield clocks
     yield GaugeMetricFamily(
         "cute_other_cluster_nodes",
-        "Members and former members that call as nodes of another cluster. Look closer when it is"
+        "Current and former members that connect with another cluster's id. Investigate when it is"
         " not 0.",
         value=len(status.other_clusters),
     )
@@ -68,13 +68,13 @@ def peers(status: ClusterStatus) -> Iterator[Metric]:
 def followers(status: ClusterStatus) -> Iterator[Metric]:
     seconds = GaugeMetricFamily(
         "cute_follower_behind_seconds",
-        "Age of the oldest committed entry that the peer lacks, known to the leader only: appends"
-        " of that long would be lost if only the peer were left. Look closer above a minute.",
+        "Age of the oldest committed entry that the peer lacks; known only to the leader. This much"
+        " time of appends would be lost if only the peer survived. Investigate above a minute.",
         labels=("peer",),
     )
     size = GaugeMetricFamily(
         "cute_follower_behind_bytes",
-        "Size of the committed entries that the peer lacks, known to the leader only.",
+        "Size of the committed entries that the peer lacks; known only to the leader.",
         labels=("peer",),
     )
     for node in status.nodes:

@@ -58,8 +58,8 @@ async def _ask(request: Request, member: str, cluster: ClusterStatus) -> web.Res
         raise invalid("member", unknown("node", member, list(urls)))
     url = urls[member]
     if url is None or FORWARDED in request.headers:
-        raise Problem("not_ready", f"{member} has not been heard")
+        raise Problem("not_ready", f"no contact with {member}")
     try:
         return await request.forwarder.send(request, url, cluster.term, TIMEOUT_S)
     except (NotConnected, AnswerLost) as error:
-        raise Problem("not_ready", f"{member} does not answer") from error
+        raise Problem("not_ready", f"{member} does not respond") from error

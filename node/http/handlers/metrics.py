@@ -67,13 +67,15 @@ class NodeCollector(Collector):
         ready = why_not_ready(context) is None
         yield _gauge(
             "cute_ready",
-            "The node has a leader and has caught up, as /readyz says of a voter. Look closer when"
-            " it is 0 for longer than a restart takes.",
+            "The node has a leader and has caught up, as /readyz reports for a voter. Investigate"
+            " when it is 0 for longer than a restart takes.",
             ready,
         )
         yield _certificates(context)
         yield _counter(
-            "cute_audit_lost", "Acts that `_audit` lacks: the log has them.", context.audit.lost
+            "cute_audit_lost",
+            "Audit events missing from `_audit`; the node's log has them.",
+            context.audit.lost,
         )
         yield from _event_loop()
         yield from _http(context)
@@ -99,16 +101,16 @@ def _backups(status: ClusterStatus) -> Iterator[Metric]:
     if newest_at is not None:
         yield _gauge(
             "cute_backup_timestamp_seconds",
-            "When the newest backup of `cute backup create` was ready, in Unix time; missing if"
-            " there was none. Look closer when it is older than two backups should be apart.",
+            "Unix time at which the latest `cute backup create` finished; absent if there was none."
+            " Investigate when it is older than the backup interval.",
             newest_at / 1000,
         )
     if oldest_at is not None:
         yield _gauge(
             "cute_oldest_record_timestamp_seconds",
-            "When the oldest record was appended, of those in the 100 oldest streams, in Unix time."
-            " Look closer when it is days ago and cute_backup_timestamp_seconds is missing: nothing"
-            " was ever saved.",
+            "Unix time at which the oldest record in the 100 oldest streams was appended."
+            " Investigate when it is days ago and cute_backup_timestamp_seconds is absent: nothing"
+            " was ever backed up.",
             oldest_at / 1000,
         )
 
@@ -116,8 +118,8 @@ def _backups(status: ClusterStatus) -> Iterator[Metric]:
 def _certificates(context: Context) -> Metric:
     left = GaugeMetricFamily(
         "cute_certificate_seconds_left",
-        "Until the certificate in the file of this setting ends. Look closer when it is less than"
-        " 30 days, 2592000; at 0 nobody speaks with this node any more.",
+        "Time until the certificate in this setting's file expires. Investigate below 30 days"
+        " (2592000); at 0, peers and clients reject this node.",
         labels=("setting",),
     )
     if context.certificates is not None:
@@ -145,8 +147,8 @@ def _event_loop() -> Iterator[Metric]:
 def _http(context: Context) -> Iterator[Metric]:
     requests = CounterMetricFamily(
         "cute_http_requests",
-        "Requests answered, by class of status; gone: nobody took the answer. Look closer"
-        " when 5xx or 4xx (429 among them) rise.",
+        "Requests by status class; gone: the client disconnected before the response. Investigate"
+        " when 5xx or 4xx (including 429) rise.",
         labels=("route", "method", "status"),
     )
     for labels, count in sorted(context.traffic.requests.items()):
@@ -154,7 +156,7 @@ def _http(context: Context) -> Iterator[Metric]:
     yield requests
     durations = HistogramMetricFamily(
         "cute_http_request_seconds",
-        "Time to answer a request; reads that waited for records are left out.",
+        "Request latency, excluding reads that waited for records.",
         labels=("route", "method"),
     )
     for route, measured in sorted(context.traffic.durations.items()):
@@ -162,17 +164,18 @@ def _http(context: Context) -> Iterator[Metric]:
     yield durations
     yield _gauge(
         "cute_http_connections",
-        "Open HTTP connections; connections_max at most.",
+        "Open HTTP connections; limited by connections_max.",
         context.connections,
     )
     yield _gauge(
         "cute_http_waiting_reads",
-        "Reads that wait for records; polls_max at most.",
+        "Reads waiting for records; limited by polls_max.",
         len(context.polls),
     )
     held = GaugeMetricFamily(
         "cute_http_held_bytes",
-        "Memory held for bodies and answers; bodies_bytes_max and answers_bytes_max at most.",
+        "Memory held for request bodies and responses; limited by bodies_bytes_max and"
+        " answers_bytes_max.",
         labels=("purpose",),
     )
     held.add_metric(("bodies",), context.bodies.taken)
@@ -188,33 +191,34 @@ def _raft(replica: Replica, status: ClusterStatus) -> Iterator[Metric]:
     )
     yield _gauge(
         "cute_fenced",
-        "Another cluster has replaced this node's, so it serves nothing. Look closer when it is 1.",
+        "Another cluster has replaced this node's, so it serves no requests. Investigate when it is"
+        " 1.",
         status.fenced_by is not None,
     )
-    yield _gauge("cute_is_leader", "This node leads.", replica.status.is_leader)
+    yield _gauge("cute_is_leader", "This node is the leader.", replica.status.is_leader)
     yield _gauge(
         "cute_feature_level",
-        "What all members of the cluster understand. It stays low while a member is away, or"
-        " runs an old version.",
+        "Feature level that all members support. It stays low while a member is down or runs an old"
+        " version.",
         status.feature_level,
     )
     yield _gauge(
         "cute_term",
-        "Raft's term. Rises with each election: often means that network, disk or CPU are too"
-        " slow for the timeouts.",
+        "Raft term. Rises with each election; frequent elections mean that the network, disk or CPU"
+        " is too slow for the timeouts.",
         status.term,
     )
     yield _gauge("cute_commit_index", "Newest entry known to be committed.", status.commit_index)
     yield _gauge(
         "cute_applied_index",
-        "Newest entry applied here. Look closer when it stays behind cute_commit_index, or"
-        " behind the leader's.",
+        "Newest entry applied on this node. Investigate when it keeps lagging cute_commit_index or"
+        " the leader's value.",
         status.applied_index,
     )
     yield _gauge(
         "cute_lag_seconds",
-        "Time since a leader was heard from, or since the start if none was. Above the election"
-        " timeout: cut off from the leader.",
+        "Time since the last contact with a leader, or since startup if there was none. Above the"
+        " election timeout, the node is cut off from the leader.",
         replica.status.lag_ms / 1000,
     )
 
@@ -223,17 +227,18 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
     measures = vitals.measures
     fsyncs = HistogramMetricFamily(
         "cute_wal_fsync_seconds",
-        "Writes of the write-ahead log with their fdatasync. Every append waits for one on a"
-        " majority.",
+        "Duration of write-ahead log writes, including fdatasync. Every append waits for one on a"
+        " majority of nodes.",
     )
     fsyncs.add_metric((), *_buckets(measures.flushes))
     yield fsyncs
     yield _counter(
-        "cute_wal_written_bytes", "Written to the write-ahead log.", measures.flushed_bytes
+        "cute_wal_written_bytes", "Bytes written to the write-ahead log.", measures.flushed_bytes
     )
     yield _gauge(
         "cute_wal_pending_bytes",
-        "On the way to the write-ahead log, not durable yet. Grows when the disk is too slow.",
+        "Bytes queued for the write-ahead log and not yet durable. Grows when the disk is too"
+        " slow.",
         vitals.wal_pending_bytes,
     )
     yield _gauge(
@@ -246,7 +251,7 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
     if measures.checkpoint_s is not None:
         yield _gauge(
             "cute_checkpoint_seconds",
-            "Duration of the last checkpoint. Look closer when it is as long as checkpoint_period.",
+            "Duration of the last checkpoint. Investigate when it reaches checkpoint_period.",
             measures.checkpoint_s,
         )
     yield _gauge("cute_streams", "Streams.", vitals.stream_count)
@@ -254,14 +259,14 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
     yield _gauge("cute_groups", "Consumer groups.", vitals.group_count)
     yield _gauge(
         "cute_group_lag_max",
-        "Records that the group furthest behind has before it in a stream. Grows when a"
-        " consumer is slow or gone: `cute group ls` tells which.",
+        "Largest lag of any group in any stream, in records. Grows when a consumer is slow or gone;"
+        " `cute group ls` shows which.",
         vitals.group_lag_max,
     )
     jobs = GaugeMetricFamily(
         "cute_jobs",
-        "Records that workers have come to and that are not done: free, taken, delayed, or blocked"
-        " by an earlier one of their key.",
+        "Jobs that workers have reached but not finished: free, taken, delayed, or blocked by an"
+        " earlier job with the same key.",
         labels=("state",),
     )
     for state, count in asdict(vitals.jobs).items():
@@ -279,11 +284,11 @@ def _log(vitals: Vitals) -> Iterator[Metric]:
 
 
 def _cache(vitals: Vitals) -> Iterator[Metric]:
-    yield _gauge("cute_cache_bytes", "Batches in memory for readers.", vitals.cached_bytes)
-    yield _counter("cute_cache_hits", "Reads answered from memory.", vitals.cache_hits)
+    yield _gauge("cute_cache_bytes", "Size of the batch cache.", vitals.cached_bytes)
+    yield _counter("cute_cache_hits", "Reads served from memory.", vitals.cache_hits)
     yield _counter(
         "cute_cache_misses",
-        "Reads that went to a file. If they are many and the disk is busy, more cache_bytes help.",
+        "Reads served from a file. If there are many and the disk is busy, raise cache_bytes.",
         vitals.cache_misses,
     )
 
@@ -292,14 +297,14 @@ def _compaction(vitals: Vitals) -> Iterator[Metric]:
     measures = vitals.measures
     yield _counter(
         "cute_compaction_read_bytes",
-        "Bytes that compaction read, to plan and to merge. If it rises by"
-        " compaction_bytes_per_s all the time, compaction has no rest.",
+        "Bytes that compaction read for planning and merging. If it rises constantly at"
+        " compaction_bytes_per_s, compaction is never idle.",
         measures.compacted_bytes,
     )
     yield _counter(
         "cute_compaction_written_bytes",
-        "Bytes of the segments that compaction wrote. If it is much for few removed records,"
-        " min.cleanable.dirty.ratio is low.",
+        "Bytes of segments written by compaction. If it is high while few records are removed,"
+        " min.cleanable.dirty.ratio is too low.",
         measures.compaction_written_bytes,
     )
     yield _counter(
@@ -312,41 +317,42 @@ def _compaction(vitals: Vitals) -> Iterator[Metric]:
     )
     yield _counter(
         "cute_compaction_seconds",
-        "Time spent in compaction, the wait for the streams' worker thread included.",
+        "Time spent in compaction, including the wait for the streams' worker thread.",
         measures.compaction_s,
     )
     yield _gauge(
         "cute_compaction_passes",
-        "Passes under way over a stream, on the leader. Look closer when one takes hours.",
+        "Compaction passes in progress on the leader. Investigate when one takes hours.",
         vitals.is_compacting,
     )
     yield _gauge(
         "cute_compaction_waiting_runs",
-        "Runs agreed upon and not yet done to this node's files. With 64 it applies nothing:"
-        " it compacts more slowly than the leader asks.",
+        "Committed compaction runs not yet applied to this node's files. At 64 the node stops"
+        " applying entries: it compacts more slowly than the leader.",
         vitals.compactions_waiting,
     )
 
 
 def _disk(vitals: Vitals) -> Iterator[Metric]:
     if vitals.disk_free_bytes is not None:
-        yield _gauge("cute_disk_free_bytes", "Room on the data disk.", vitals.disk_free_bytes)
+        yield _gauge("cute_disk_free_bytes", "Free space on the data disk.", vitals.disk_free_bytes)
     yield _gauge(
         "cute_disk_short",
-        "Less room than the disk's reserve: appends are refused soon.",
+        "Free space is below the disk reserve: appends will soon be refused.",
         vitals.disk_is_short,
     )
     yield _gauge(
         "cute_disk_full",
-        "Far below the reserve: entries come only if no majority has room.",
+        "Free space is far below the reserve: the node receives entries only if no majority has"
+        " space.",
         vitals.disk_is_full,
     )
     if vitals.disk_full_in_ms is not None:
         yield _gauge(
             "cute_disk_full_in_seconds",
-            "Until its reserve is touched, if the disk goes on filling as it did in each of the"
-            " last six hours, or on each of the last three days; missing if it did not. Look closer"
-            " when it is below 3 days, 259200.",
+            "Time until free space reaches the reserve, if the disk keeps filling as it did in each"
+            " of the last six hours or on each of the last three days; absent if it did not."
+            " Investigate below 3 days (259200).",
             vitals.disk_full_in_ms / 1000,
         )
 
@@ -355,28 +361,29 @@ def _damage(vitals: Vitals) -> Iterator[Metric]:
     measures = vitals.measures
     yield _counter(
         "cute_damaged_checkpoints",
-        "Checkpoints found damaged and rewritten. If it rises, this node's disk loses bytes.",
+        "Checkpoints found damaged and rewritten. If it rises, this node's disk is corrupting"
+        " data.",
         measures.damaged_checkpoints,
     )
     yield _gauge(
         "cute_damaged_places",
-        "Places to repair in segments. Look closer when it is not 0 for minutes.",
+        "Damaged ranges in segments that await repair. Investigate when it is not 0 for minutes.",
         vitals.damaged_places,
     )
     yield _gauge(
         "cute_unmended_places",
-        "Damaged places that no other node could repair so far. /readyz names each, and"
-        " what became of the copies.",
+        "Damaged ranges that no other node could repair so far. /readyz lists each, with the state"
+        " of its copies.",
         vitals.unrepaired_places,
     )
     yield _counter(
         "cute_repaired_bytes",
-        "Bytes written over damaged ones. If it rises, this node's disk loses bytes.",
+        "Damaged bytes overwritten by repairs. If it rises, this node's disk is corrupting data.",
         measures.repaired_bytes,
     )
     yield _counter(
         "cute_scrubbed_bytes",
-        "Bytes read in the background to find damage. It stands still for scrub_pause at most.",
+        "Bytes read in the background to find damage. It pauses for at most scrub_pause.",
         measures.scrubbed_bytes,
     )
 
@@ -385,7 +392,7 @@ def _derived_work_errors(vitals: Vitals) -> Metric:
     errors = CounterMetricFamily(
         "cute_derived_work_errors",
         "Errors in work derived from stored records: index, compaction, jobs, or conversion to"
-        " another format. Each affects one record, stream or index. Look closer when it rises: the"
+        " another format. Each affects one record, stream or index. Investigate when it rises: the"
         " node's log names the stream and the reason.",
         labels=("work",),
     )

@@ -113,16 +113,16 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
 def _check(request: Request, query: ReadQuery) -> None:
     if query.order == "desc":
         if query.wait_ms:
-            raise invalid("wait_ms", "with order=desc there is nothing to wait for")
+            raise invalid("wait_ms", "cannot be combined with order=desc")
         if stream_type(request) is not None:
-            raise invalid("order", "a stream of events goes upward only")
+            raise invalid("order", "server-sent events support only order=asc")
     elif not isinstance(query.offset, UnsetType) and not isinstance(query.timestamp, UnsetType):
-        raise invalid("timestamp", "offset is given too; one of the two is wanted")
+        raise invalid("timestamp", "specify either offset or timestamp, not both")
     if prefers_batches(request):
         if query.order == "desc":
-            raise invalid("order", f"{BATCHES} goes upward only; ask for JSON or msgpack")
+            raise invalid("order", f"{BATCHES} supports only order=asc; request JSON or msgpack")
         if not isinstance(query.key, UnsetType):
-            raise invalid("key", f"{BATCHES} is not filtered; ask for JSON or msgpack")
+            raise invalid("key", f"{BATCHES} cannot be filtered; request JSON or msgpack")
 
 
 def _cost_us(request: Request, info: StreamInfo, query: ReadQuery) -> int:

@@ -194,7 +194,7 @@ def _text_bytes(came: msgspec.Raw, field: str) -> bytes:
         return _text_decoder.decode(came).encode()
     except msgspec.ValidationError as error:
         kind = str(error).rpartition("got ")[2].strip("`")
-        raise invalid(field, f"wanted bin, str or nil; came {kind}") from error
+        raise invalid(field, f"expected bin, str or nil, got {kind}") from error
     except (UnicodeDecodeError, msgspec.DecodeError) as error:  # the one up to msgspec 0.22
         raise invalid(field, "is not UTF-8") from error
 
@@ -216,7 +216,7 @@ async def append_records(
         batch = await append_of(context, _sent(query, stream, key, body))
     elif query.if_offset is not UNSET or query.condition is not UNSET:
         field = "if_offset" if query.if_offset is not UNSET else "if"
-        raise invalid(field, f"goes with a body of {BATCHES}; here it is the field `if`")
+        raise invalid(field, f"requires a body of {BATCHES}; use the body field `if` instead")
     else:
         batch = await packed_append(context, stream, body, key)
         if batch.max_timestamp is not None:
@@ -293,7 +293,7 @@ def build_append(
     if len(encoded) > bytes_max:
         raise Problem(
             "batch_too_large",
-            f"the records take {len(encoded)} bytes when packed, above {bytes_max}",
+            f"the encoded records take {len(encoded)} bytes, which exceeds {bytes_max}",
             limit_bytes=bytes_max,
         )
     condition, producer = body.condition, body.producer
@@ -324,7 +324,7 @@ async def check_newest(
         except UnknownStream:
             if not creates:
                 raise
-            raise invalid("timestamp", f"{newest} may be seconds: ms are wanted") from None
+            raise invalid("timestamp", f"expected ms, got {newest}, which may be seconds") from None
         await check_unit(context, info, newest)
 
 
@@ -334,7 +334,7 @@ def idempotency_key(request: Request) -> str | None:
     if not given:
         return None
     if len(given) > 1:
-        raise invalid("Idempotency-Key", "wanted once")
+        raise invalid("Idempotency-Key", "duplicate header")
     return checked_key(given[0], "Idempotency-Key")
 
 

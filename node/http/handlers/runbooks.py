@@ -51,7 +51,7 @@ async def get_runbook(request: Request) -> web.Response:
     pages = await asyncio.to_thread(_pages)
     text = pages.get(request.path)
     if text is None:
-        raise Problem("not_found", f"there is nothing at {request.path[:200]}")
+        raise Problem("not_found", f"no such path: {request.path[:200]}")
     headers = {"Cache-Control": "no-cache", "Content-Security-Policy": policy(request)}
     return web.Response(text=text, content_type="text/html", headers=headers)
 

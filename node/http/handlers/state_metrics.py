@@ -18,8 +18,8 @@ INDEXES_TOLD: Final = 20
 def limits(replica: Replica) -> Iterator[Metric]:
     used = GaugeMetricFamily(
         "cute_limit_used",
-        "How much there is of what has a limit: of the stream, group or producer that has most, if"
-        " each has a limit of its own. Look closer from 80 % of cute_limit on.",
+        "Current usage of each limit; for a limit per stream, group or producer, the highest usage."
+        " Investigate from 80 % of cute_limit.",
         labels=("limit",),
     )
     most = GaugeMetricFamily("cute_limit", "The limit for cute_limit_used.", labels=("limit",))
@@ -35,18 +35,18 @@ def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
     yield GaugeMetricFamily("cute_indexes", "Secondary indexes of all streams.", value=len(found))
     lag = GaugeMetricFamily(
         "cute_index_lag",
-        "Records that the index does not cover yet, of the 20 furthest behind.",
+        "Records that the index does not cover yet, for the 20 indexes with the largest lag.",
         labels=("stream", "index"),
     )
     ready = GaugeMetricFamily(
         "cute_index_ready",
-        "The secondary index has caught up since the node started. Look closer when that takes"
-        " longer than to read its stream.",
+        "The secondary index has caught up since the node started. Investigate when that takes"
+        " longer than reading its stream.",
         labels=("stream", "index"),
     )
     records = CounterMetricFamily(
         "cute_index_records",
-        "Records taken into the index. If it stands still while the lag grows, the disk is short.",
+        "Records indexed. If it stalls while the lag grows, the disk is low on space.",
         labels=("stream", "index"),
     )
     for stream, info in sorted(found, key=lambda each: -each[1].lag)[:INDEXES_TOLD]:
@@ -64,7 +64,7 @@ def indexes(replica: Replica, caller: Caller) -> Iterator[Metric]:
     )
     yield CounterMetricFamily(
         "cute_filter_segments_skipped",
-        "Segments that a Bloom filter ruled out. If they are few, most keys are everywhere, and a"
-        " btree index finds them.",
+        "Segments that a Bloom filter ruled out. If there are few, most keys occur in most"
+        " segments: use a btree index.",
         value=counts.skipped,
     )

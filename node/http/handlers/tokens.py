@@ -84,10 +84,14 @@ async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> 
     If the answer is lost, so is the secret: revoke the token and create another.
     """
     if not _NAME.fullmatch(body.name) or body.name in OWN_NAMES:
-        raise invalid("name", "letters, digits and . _ - up to 128; not root or anonymous")
+        raise invalid(
+            "name", "expected up to 128 letters, digits and . _ -, and not root or anonymous"
+        )
     for field in ("streams", "groups"):
         if body.role == "admin" and getattr(body, field) not in (UNSET, ["*"]):
-            raise invalid(field, "an admin may do everything: leave it out, or take another role")
+            raise invalid(
+                field, "an admin token cannot be restricted: omit it, or use another role"
+            )
     tokens = request.context.live_replica().tokens
     secret = PREFIX + secrets.token_urlsafe(_SECRET_BYTES)
     quota = body.quota or QuotaBody()

@@ -94,7 +94,7 @@ async def transact(request: Request, query: WriteQuery, body: JsonTx | MsgpackTx
     commits = () if isinstance(body.commits, UnsetType) else body.commits
     jobs = () if isinstance(body.jobs, UnsetType) else body.jobs
     if not parts and not commits and not jobs:
-        raise invalid("body", "a transaction has at least one append, commit or job")
+        raise invalid("body", "a transaction requires at least one append, commit or job")
     _check_record_count(parts)
     _check_access(request.caller, parts, commits, jobs)
     appends = [await _append_of(context, part, at) for at, part in enumerate(parts)]
@@ -127,7 +127,7 @@ def _check_access(
 def _check_record_count(parts: Sequence[JsonPart | MsgpackPart]) -> None:
     count = sum(len(part.records) for part in parts)
     if count > RECORDS_MAX:
-        raise invalid("appends", f"at most {RECORDS_MAX} records in all; came {count}")
+        raise invalid("appends", f"expected at most {RECORDS_MAX} records in total, got {count}")
 
 
 async def _append_of(context: Context, part: JsonPart | MsgpackPart, at: int) -> Append:
@@ -146,7 +146,7 @@ def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
             checked_name("group", part.group, writes=True)
             checked_position("stream", part.stream, writes=True)
             if (part.group, part.stream) in places:
-                raise invalid("stream", "this group commits this stream above already")
+                raise invalid("stream", "duplicate commit for this group and stream")
         places.add((part.group, part.stream))
         lease = lease_number(part.lease)
         commits.append(

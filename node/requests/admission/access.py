@@ -93,24 +93,24 @@ class Caller:
         """Raise Problem `forbidden` unless `may`; it never reveals whether a thing exists."""
         if not self.may(role, stream=stream, group=group):
             missing = " and ".join(self._missing(role, stream, group))
-            raise Problem("forbidden", f"the token {self.name} may not do this: {missing}")
+            raise Problem("forbidden", f"the token {self.name} lacks permission: {missing}")
 
     def _missing(self, role: Role, stream: str | None, group: str | None) -> Iterator[str]:
         things = (("stream", stream, self._streams), ("group", group, self._groups))
         if any(name is not None and name.startswith("_") for _, name, _ in things):
-            yield "it takes the role admin"
+            yield "requires the role admin"
             return
         if self._rank < _RANKS[role]:
-            yield f"it takes the role {role}"
+            yield f"requires the role {role}"
         for kind, name, patterns in things:
             if name is not None and not _is_named(patterns, name):
-                yield f"none of its patterns names the {kind} {name}"
+                yield f"none of its patterns matches the {kind} {name}"
 
     def admit(self) -> None:
         """Count one request. Raises Problem `throttled` if the token's quota is used up."""
         wait_s = self.delay_s()
         if wait_s:
-            problem = Problem("throttled", f"the quota of the token {self.name} is used up")
+            problem = Problem("throttled", f"the token {self.name} exceeded its quota")
             problem.headers["Retry-After"] = str(math.ceil(wait_s))
             raise problem
         if self._requests:
@@ -190,7 +190,7 @@ class Access:
         if self.is_open:
             return ANYBODY
         if secret is None:
-            raise Problem("unauthenticated", "a token is wanted: Authorization: Bearer TOKEN")
+            raise Problem("unauthenticated", "missing token: send Authorization: Bearer TOKEN")
         root = self._root(secret)
         if root is not None:
             return root
@@ -198,7 +198,7 @@ class Access:
         # No timing attack: the look-up is by digest, which a client cannot choose.
         token = self._replica().tokens.find(digest)
         if token is None:
-            raise Problem("unauthenticated", "this token is not known, or was revoked")
+            raise Problem("unauthenticated", "unknown or revoked token")
         caller = self._callers.get(digest)
         if caller is None:
             caller = self._callers[digest] = Caller(token.name, token.role, token)
@@ -210,13 +210,13 @@ class Access:
         token = caller.token
         if token is None:
             if caller.name == ROOT_NAME and caller not in self._roots.values():
-                raise Problem("unauthenticated", "the root token was replaced by another one")
+                raise Problem("unauthenticated", "the root token was replaced")
             return
         tokens = self._replica().tokens
         if tokens.find(token.digest) is None:
             raise Problem("unauthenticated", f"the token {token.name} was revoked")
         if token.ends_at is not None and token.ends_at <= tokens.now_ms():
-            raise Problem("unauthenticated", f"the token {token.name} has ended")
+            raise Problem("unauthenticated", f"the token {token.name} has expired")
 
     def forget(self) -> None:
         """Drop the cached callers of revoked tokens. Called periodically."""
@@ -240,9 +240,9 @@ def root_tokens(config: NodeConfig) -> list[str]:
     except ValueError as error:
         raise ConfigError(f"root_token_file: {error}") from error
     if is_open_to_others(path):
-        logger.warning("every user of this machine can read the root token", extra={"path": path})
+        logger.warning("the root token file is world-readable", extra={"path": path})
     if len(tokens) > 1:
-        logger.warning("two root tokens are good", extra={"path": path})
+        logger.warning("two root tokens are valid", extra={"path": path})
     return tokens
 
 

@@ -94,7 +94,7 @@ class Audit:
     async def note(self, replica: Replica, act: Act) -> None:
         """Record an act; return when that is done, or after `ANSWER_S`."""
         if len(self._under_way) >= _UNDER_WAY_MAX:
-            self._lose(act, "too many wait to be noted")
+            self._lose(act, "too many audit writes in flight")
             return
         task = asyncio.create_task(self._write(replica, act))
         self._under_way.add(task)
@@ -118,11 +118,11 @@ class Audit:
     def _lose(self, act: Act, reason: str) -> None:
         self.lost += 1
         extra = msgspec.structs.asdict(act) | {"reason": reason}
-        logger.error("an administrative act is missing in _audit", extra=extra)
+        logger.error("cannot write an audit event to _audit", extra=extra)
 
 
 def log(act: Act) -> None:
-    logger.info("administrative act", extra=msgspec.structs.asdict(act))
+    logger.info("audit event", extra=msgspec.structs.asdict(act))
 
 
 def bounded(body: object) -> object:

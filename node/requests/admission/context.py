@@ -52,7 +52,7 @@ class Budget:
         if self.taken + count + room > self.bytes_max:
             raise Problem(
                 "throttled",
-                f"{self._what} under way already hold {self.taken} bytes",
+                f"in-flight {self._what} already hold {self.taken} bytes",
                 limit_bytes=self.bytes_max,
             )
         self.taken += count
@@ -96,7 +96,7 @@ class Context:
         self.non_http: set[asyncio.Transport] = set()
         """Open connections that do not speak HTTP, or have not spoken yet."""
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
-        self.answers = Budget("answers", config.answers_bytes_max)
+        self.answers = Budget("responses", config.answers_bytes_max)
         self.retrying = asyncio.Lock()
         """The lock that lets open reads retry one at a time while the answer budget is full."""
         self.under_way = 0
@@ -155,7 +155,7 @@ class Context:
     def live_replica(self) -> Replica:
         """Return the replica, or raise Problem `not_ready` while it recovers."""
         if self.replica is None:
-            raise Problem("not_ready", "this node is reading its log", reason="recovering")
+            raise Problem("not_ready", "this node is replaying its log", reason="recovering")
         return self.replica
 
     def vitals(self) -> Vitals:
@@ -182,8 +182,8 @@ class Context:
         if own == cluster_id:
             return
         if own is None:
-            raise Problem("not_ready", "this node has not heard of its cluster yet")
-        detail = f"this node belongs to cluster {own}, not to {cluster_id}: begin a new session"
+            raise Problem("not_ready", "this node does not know its cluster id yet")
+        detail = f"this node belongs to cluster {own}, not to {cluster_id}: start a new session"
         raise Problem("session_lost", detail, cluster_id=own)
 
     def stream_config(self, stream: str) -> StreamConfig:
@@ -240,7 +240,7 @@ class Context:
         task = asyncio.current_task()
         assert task is not None
         if len(self.polls) >= self.config.polls_max:
-            raise Problem("throttled", f"{len(self.polls)} reads are waiting already")
+            raise Problem("throttled", f"too many waiting reads: {len(self.polls)}")
         self.check_stopping()
         self.polls[connection] = Poll(task, caller)
         try:
@@ -281,4 +281,4 @@ class Context:
     def check_stopping(self) -> None:
         """Raise Problem `shutting_down` if the node is stopping."""
         if self.stopping:
-            raise Problem("shutting_down", "this node is stopping; ask another one")
+            raise Problem("shutting_down", "this node is stopping; try another node")

@@ -58,8 +58,8 @@ async def reach_index(context: Context, index: int) -> None:
     end = replica.status.applied_index
     if end < index:
         raise NotCaughtUp(
-            f"the log ends at {end}: index {index} is another cluster's, or of a later state of"
-            " this one; begin a new session",
+            f"the log ends at {end}: index {index} belongs to another cluster, or to a later state"
+            " of this one; start a new session",
             applied_index=end,
             log_end=end,
         )
@@ -75,7 +75,7 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
         if secret is not None:
             await started(context)
         elif context.fenced_by:
-            raise Problem("unauthenticated", "this node is fenced, and takes only the root token")
+            raise Problem("unauthenticated", "this node is fenced and accepts only the root token")
     try:
         return access.caller(secret)
     except Problem as problem:
@@ -92,7 +92,7 @@ def check_lag(query: LevelQuery, lag_ms: int) -> None:
         return
     if lag_ms > query.max_lag_ms:
         raise TooStale(
-            f"this node heard from the leader {lag_ms} ms ago",
+            f"this node last heard from the leader {lag_ms} ms ago",
             lag_ms=lag_ms,
             max_lag_ms=query.max_lag_ms,
         )

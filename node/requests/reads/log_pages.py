@@ -108,7 +108,7 @@ def streams_of(context: Context, caller: Caller, query: LogQuery) -> list[Stream
     if not caller.may("admin"):
         found = [each for each in found if caller.may("read", stream=each.name)]
     if len(found) > STREAMS_MAX:
-        detail = f"{len(found):,} streams match, and one read takes {STREAMS_MAX:,} at most"
+        detail = f"{len(found):,} streams match; the limit for one read is {STREAMS_MAX:,}"
         raise invalid("streams", detail, limit_count=STREAMS_MAX)
     return found
 
@@ -272,7 +272,7 @@ class _Filling:
         """End the page in front of `part`, and return the entry that comes before its own."""
         if isinstance(self._query.within, UnsetType):
             detail = f"entry {part.index} has too many records for one page: add within= to the"
-            raise invalid("within", f"{detail} request, and go on with the `within` of each answer")
+            raise invalid("within", f"{detail} request, and continue with each response's `within`")
         offset = part.end if self._is_down else part.start
         self._page.within = Place(part.index, part.number, part.stream.id, offset)
         return part.index + 1 if self._is_down else part.index - 1

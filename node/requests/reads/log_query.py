@@ -64,11 +64,11 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         checked_patterns("streams", self.streams.replace(", ", ","))
         if self.order == "desc" and self.wait_ms:
-            raise invalid("wait_ms", "with order=desc there is nothing to wait for")
+            raise invalid("wait_ms", "cannot be combined with order=desc")
         if self.within and not _WITHIN.fullmatch(self.within):
-            raise invalid("within", "wanted the `within` of an answer, or nothing")
+            raise invalid("within", "expected the `within` of a response, or an empty value")
         if "" in self.headers:
-            raise invalid("header.", "wanted the name of a header behind the dot")
+            raise invalid("header.", "expected a header name after the dot")
         for name in ("from_time", "to_time"):
             if (moment := getattr(self, name)) is not UNSET:
                 # Fixed here, or `-10m` would move on while events are sent.
@@ -118,5 +118,5 @@ def time_of(name: str, moment: int | str) -> int:
     except ValueError as error:
         raise invalid(name, str(error)) from error
     if looks_like_seconds(ms):
-        raise invalid(name, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+        raise invalid(name, f"{ms} is in early 1970: expected ms, but this may be seconds")
     return ms

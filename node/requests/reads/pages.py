@@ -92,7 +92,7 @@ async def check_unit(context: Context, info: StreamInfo, ms: int, field: str = "
         return
     first_in_ms = await context.live_replica().reads.find_timestamp(info.name, SECONDS_END)
     if not info.log_start_offset < info.high_watermark == first_in_ms:
-        raise invalid(field, f"{ms} is in early 1970: ms are wanted, and this may be seconds")
+        raise invalid(field, f"{ms} is in early 1970: expected ms, but this may be seconds")
 
 
 async def offset_at(context: Context, info: StreamInfo, timestamp: int | str) -> int:

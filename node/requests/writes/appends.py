@@ -144,7 +144,7 @@ def _parsed(raw: bytes) -> Batch:
     except CorruptBatch as error:
         raise invalid(_wrong_field(raw), error.reason) from error
     if batch.size != len(raw):
-        raise invalid("size", f"one batch is wanted; {len(raw) - batch.size} bytes follow it")
+        raise invalid("size", f"expected one batch, got {len(raw) - batch.size} trailing bytes")
     return batch
 
 
@@ -165,24 +165,24 @@ def _wrong_field(raw: bytes) -> str:
 def _check_header(batch: Batch) -> None:
     for name in _ZEROS:
         if getattr(batch, name):
-            raise invalid(name, f"wanted 0, the leader fills it in; came {getattr(batch, name)}")
+            raise invalid(name, f"expected 0 (the leader sets it), got {getattr(batch, name)}")
     if batch.chain != CHAIN_START:
-        raise invalid("chain", "wanted zeros, the leader fills it in")
+        raise invalid("chain", "expected zeros (the leader sets it)")
     if not 1 <= batch.count <= RECORDS_MAX:
-        raise invalid("count", f"wanted 1 to {RECORDS_MAX} records; came {batch.count}")
+        raise invalid("count", f"expected 1 to {RECORDS_MAX} records, got {batch.count}")
     if batch.span != batch.count:
-        raise invalid("span", f"wanted the count, {batch.count}; came {batch.span}")
+        raise invalid("span", f"expected the count ({batch.count}), got {batch.span}")
     if batch.codec not in CODECS.values():
         known = ", ".join(f"{codec} ({name})" for name, codec in CODECS.items())
-        raise invalid("codec", f"wanted one of {known}; came {batch.codec}")
+        raise invalid("codec", f"expected one of {known}; got {batch.codec}")
     _check_producer(batch)
 
 
 def _check_producer(batch: Batch) -> None:
     if batch.producer_id == NO_PRODUCER:
         if batch.producer_epoch or batch.sequence:
-            raise invalid("producer_id", "is none, but there is an epoch or a sequence")
+            raise invalid("producer_id", "required with an epoch or a sequence")
         return
     for name in ("producer_id", "sequence"):
         if getattr(batch, name) > INTEGER_MAX:
-            raise invalid(name, f"wanted at most {INTEGER_MAX}; came {getattr(batch, name)}")
+            raise invalid(name, f"expected at most {INTEGER_MAX}, got {getattr(batch, name)}")

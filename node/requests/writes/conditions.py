@@ -78,10 +78,10 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
     """Return the bytes of a field that is given as text or as base64. Raises Problem."""
     if b64 is UNSET:
         if text is UNSET:
-            raise invalid(field, "this field is needed; null is a tombstone")
+            raise invalid(field, "missing required field; use null for a tombstone")
         return text.encode() if text is not None else None
     if text is not UNSET:
-        raise invalid(f"{field}_b64", "both are given; one of the two is wanted")
+        raise invalid(f"{field}_b64", "specify either the text or the base64 field, not both")
     try:
         return base64.b64decode(b64, validate=True)
     except (binascii.Error, ValueError) as error:
@@ -99,7 +99,7 @@ def _condition_of(text: str) -> Condition:
     except msgspec.MsgspecError as error:
         raise invalid("if", str(error)) from error
     if condition.offset is not UNSET:
-        raise invalid("if.offset", "is the parameter if_offset here")
+        raise invalid("if.offset", "use the parameter if_offset instead")
     return condition
 
 
@@ -120,7 +120,7 @@ def records_excluded(condition: Condition) -> Iterator[NoRecord]:
 
 def _no_key(unchanged: Unchanged) -> NoRecord:
     if unchanged.key is UNSET and unchanged.key_b64 is UNSET:
-        raise invalid("if.unchanged.key", "this field is needed")
+        raise invalid("if.unchanged.key", "missing required field")
     key = given_bytes(unchanged.key, unchanged.key_b64, "if.unchanged.key")
     return NoRecord.with_value(key or b"", unchanged.since)
 
@@ -129,11 +129,11 @@ def _no_record(no_match: NoMatch) -> NoRecord:
     index, eq = no_match.index, no_match.eq
     if no_match.any is not UNSET:
         if not (index is eq is no_match.type is UNSET):
-            raise invalid("if.no_match.any", "index, eq and type belong into its terms")
+            raise invalid("if.no_match.any", "index, eq and type belong in its terms")
         return NoRecord(items_of(no_match.any, "if.no_match.any"), no_match.after)
     if index is UNSET or eq is UNSET:
         missing = "index" if index is UNSET else "eq"
-        raise invalid(f"if.no_match.{missing}", "this field is needed, or any")
+        raise invalid(f"if.no_match.{missing}", "missing required field (or use any)")
     term = eq.encode() if isinstance(eq, str) else msgspec.json.encode(eq)
     return NoRecord.with_value(term, no_match.after, index, no_match.type or "auto")
 

@@ -63,8 +63,8 @@ def contents_of(batch: Batch, bytes_max: int) -> Contents:
         raise invalid("body", f"{codec_name(batch.codec)}: {error.reason}") from error
     sizes, keyless, newest, headers = found
     if batch.max_timestamp != (newest or 0):
-        wanted = f"wanted {newest or 0}, as the records say"
-        raise invalid("max_timestamp", f"{wanted}; came {batch.max_timestamp}")
+        wanted = f"expected {newest or 0} (from the records)"
+        raise invalid("max_timestamp", f"{wanted}, got {batch.max_timestamp}")
     return Contents(max(sizes), newest, body_digest(body), keyless, headers)
 
 
@@ -78,9 +78,9 @@ def _check_count(batch: Batch, body: Buffer) -> None:
         case first:
             count = first[0] & 0x0F if first and first[0] & 0xF0 == 0x90 else -1
     if count < 0:
-        raise invalid("body", "is no msgpack array")
+        raise invalid("body", "expected a msgpack array")
     if count != batch.count:
-        raise invalid("count", f"says {batch.count}; the body holds {count} records")
+        raise invalid("count", f"is {batch.count}, but the body holds {count} records")
 
 
 def _of_bare_records(body: Buffer, count: int) -> _Found | None:
@@ -122,7 +122,7 @@ def _of_any_records(body: Buffer) -> _Found:
     given = [each for each in headers if each is not None]
     # Bytes are compared a hundred times as fast as views of them.
     if _encoder.encode(rows) != bytes(body) or not all(given):
-        raise invalid("body", "these records are written in another way when they are packed")
+        raise invalid("body", "records are not in canonical msgpack encoding")
     count = 0
     if given:
         count = check_header_counts([header_count(each) if each else 0 for each in headers])
@@ -137,5 +137,5 @@ def _newest(stamps: Sequence[int | None]) -> int | None:
     given = [stamp for stamp in stamps if stamp is not None]
     if given and min(given) < 0:
         place = next(at for at, stamp in enumerate(stamps) if stamp is not None and stamp < 0)
-        raise invalid(f"records[{place}].timestamp", f"wanted 0 or more; came {stamps[place]}")
+        raise invalid(f"records[{place}].timestamp", f"expected 0 or more, got {stamps[place]}")
     return max(given, default=None)

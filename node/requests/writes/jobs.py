@@ -186,7 +186,9 @@ class WorkerCall:
         letters.
         """
         extra = {"stream": self._work.stream, "group": self._work.group, "offsets": offsets[:10]}
-        logger.warning("jobs have no time in their header cute-not-before", extra=extra)
+        logger.warning(
+            "jobs in %s have an invalid cute-not-before header", self._work.stream, extra=extra
+        )
         if self._dead_letters is None:
             return offsets
         untried = self._dead_letters._replace(attempts=0)
@@ -243,7 +245,9 @@ class WorkerCall:
                 extra = {"stream": to.stream, "of": stream, "offset": left[0], "why": why}
                 if refused is not None:
                     stuck += left[:1]
-                    logger.warning("a dead letter is refused", extra=extra)
+                    logger.warning(
+                        "stream %s refused a dead letter: %s", to.stream, why, extra=extra
+                    )
                 refused = why if count == 1 and refused is None else None
                 is_singly = True  # the others may be taken
             else:
@@ -288,7 +292,7 @@ async def send_again(
     letter = record = await _record_at(replica, stream, offset, stream_id)
     origin, source = letter.headers.get(MARKS[0]), letter.headers.get(STREAM_ID)
     if origin is None:
-        raise invalid("offset", f"the record there is no dead letter: it has no header {MARKS[0]}")
+        raise invalid("offset", f"not a dead letter: missing header {MARKS[0]}")
     caller.check("write", stream=checked_name("cute-stream", origin, writes=True))
     if source is not None:
         record = await _record_at(replica, origin, _offset_told(letter), source)
@@ -312,7 +316,7 @@ def _offset_told(notice: StoredRecord) -> int:
     try:
         return int(notice.headers[MARKS[1]])
     except (KeyError, ValueError):
-        raise invalid("offset", f"the record there does not say {MARKS[1]}") from None
+        raise invalid("offset", f"the record has no valid header {MARKS[1]}") from None
 
 
 def _marked(record: StoredRecord, marks: Mapping[str, str]) -> Record:

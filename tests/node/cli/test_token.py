@@ -25,7 +25,7 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         assert (await cute_here("stream", "create", "orders", *servers, CUTE_TOKEN=token)).code == 0
         refused = await cute_here("token", "ls", *servers, CUTE_TOKEN=token)
         assert refused.code == 1
-        assert "may not do this" in refused.stderr
+        assert "lacks permission" in refused.stderr
 
         listed = await cute_here("--token-file", str(root), "token", "ls", "--json", *servers)
         assert token not in listed.stdout.decode()

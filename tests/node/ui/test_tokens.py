@@ -53,7 +53,7 @@ async def test_the_page_asks_for_a_token_and_makes_others(cluster: ProcessCluste
     await other.get_by_role("button", name="Create a stream").click()
     await other.get_by_role("dialog").get_by_label("Name").fill("orders")
     await other.get_by_role("button", name="Create", exact=True).click()
-    await other.get_by_text("This is not allowed").wait_for()
+    await other.get_by_text("Permission denied").wait_for()
 
     await tab.get_by_role("button", name="Revoke").click()
     await dialog.get_by_role("button", name="Revoke").click()

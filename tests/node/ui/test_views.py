@@ -111,7 +111,7 @@ async def test_who_may_see_little_hears_what_is_missing(node: tuple[str, str], v
     await tab.get_by_role("link", name="jobs.dead").wait_for()
     assert await tab.locator("tbody tr").count() == 2
     for place, said in (
-        ("tokens", "This is not allowed"),
+        ("tokens", "Permission denied"),
         ("events", "Only admins see"),
         ("streams/indexed", "There is no such stream"),
         ("streams/jobs/0", "mail 0"),

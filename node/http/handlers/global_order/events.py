@@ -44,12 +44,12 @@ class LogHeartbeat(msgspec.Struct):
 def resumed(request: Request, query: LogQuery) -> LogQuery:
     """Return the query with `Last-Event-ID` as its `after`. Raises Problem `invalid_request`."""
     if query.order == "desc":
-        raise invalid("order", "a stream of events goes upward only")
+        raise invalid("order", "server-sent events support only order=asc")
     given = request.headers.get("Last-Event-ID")
     if given is None:
         return query
     if not _EVENT_ID.fullmatch(given):
-        raise invalid("Last-Event-ID", "wanted a Raft index")
+        raise invalid("Last-Event-ID", "expected a Raft index")
     # A time such as -10m has moved on since the first request.
     return msgspec.structs.replace(query, after=int(given), timestamp=msgspec.UNSET)
 
