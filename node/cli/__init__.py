@@ -8,8 +8,8 @@ from typing import NoReturn
 
 
 def command() -> NoReturn:
-    """Run `cute` and exit; where the client alone is installed, say what is missing."""
-    gc.disable()  # what is imported stays; `main` has it enabled before a command begins
+    """Run `cute` and exit; in a client-only install, report the missing dependency."""
+    gc.disable()  # imported objects are permanent; `main` re-enables it before a command runs
     try:
         from .main import main
 

@@ -1,4 +1,4 @@
-"""`cute bench`: what a cluster does under load, seen from its clients."""
+"""`cute bench`: a cluster's throughput and latency under load, as clients see them."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ async def bench(
     cases = [_case(Kind(kind), size, settings) for kind in kinds or Kind for size in sizes]
     async with connected(server) as client:
         nodes = (await client.cluster()).nodes
-    # The members first, to spread over them; they may advertise what cannot be reached from here.
+    # Members first, to spread the load; their advertised URLs may be unreachable from here.
     servers = [*dict.fromkeys([node.http for node in nodes if node.http] + urls_of(server))]
     outcomes = []
     for case in cases:

@@ -23,9 +23,9 @@ from .positions import seconds_type
 CATCH_UP_S: Final = 3.0
 """Longest wait of `can-stop` for nodes that are catching up."""
 ANSWER_S: Final = 1.0
-"""Longest wait of `status` for a node that the one asked does not hear."""
+"""Longest wait of `status` for a node that the queried node cannot reach."""
 LATE_MS: Final = 1_000
-"""Time behind from which `status` names a voter; it always names learners."""
+"""Lag at which `status` reports a voter; learners are always reported."""
 COLUMNS: Final = (
     "ID",
     "STATE",
@@ -40,7 +40,7 @@ COLUMNS: Final = (
     "VERSION",
 )
 FINE, ATTENTION, DOWN = 0, 1, 2
-"""Exit codes of commands that judge a cluster."""
+"""Exit codes of commands that check a cluster's health."""
 
 
 @click.group(epilog="Example: cute cluster status")
@@ -207,7 +207,7 @@ async def can_stop(node: str, server: str | None, as_json: bool) -> int:
 
 
 async def _ask_about(client: ClusterCalls, node: str) -> Answer:
-    """Judge whether `node` may stop, giving others time to catch up. Raises NoLeader."""
+    """Check whether `node` can stop, giving others time to catch up. Raises NoLeader."""
     until = monotonic() + CATCH_UP_S
     info = await client.cluster()
     commit_index = info.commit_index
@@ -259,7 +259,7 @@ def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
     for node, reason in info.waits_for.items():
         print(f"{info.node} waits for {node}: it {reason}")
     rows = [[in_words(cell) for cell in _row(node, info)] for node in info.nodes]
-    # What people look at is headed in a pipe, too; programs take --json.
+    # This table is for people, so it keeps its heading in a pipe; programs use --json.
     if not sys.stdout.isatty():
         rows.insert(0, list(COLUMNS))
     print_table(COLUMNS, rows)
@@ -270,7 +270,7 @@ def _print_status(info: ClusterInfo, warnings: list[str]) -> None:
 
 
 def _row(node: NodeInfo, info: ClusterInfo) -> tuple[object, ...]:
-    has = node.match_index if node.connected else node.match_index or None  # 0: it has not told
+    has = node.match_index if node.connected else node.match_index or None  # 0: not reported
     behind = None if has is None else max(0, info.commit_index - has)
     seen, offset, free, uptime = (
         node.last_seen_ms,

@@ -1,6 +1,6 @@
-"""The options that name the cluster, and the client made from them.
+"""The options that select the cluster, and the client built from them.
 
-The client is imported when one is made: `cute up` needs none.
+The client is imported lazily, because `cute up` does not need it.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def ca_option(command: Callable[P, T]) -> Callable[P, T]:
     def remember(_: click.Context, __: click.Parameter, path: str | None) -> None:
         if path is not None:
             os.environ["CUTE_CA"] = path
-        elif not os.environ.get("CUTE_CA"):  # empty, it names none, as CUTE_SERVER does
+        elif not os.environ.get("CUTE_CA"):  # empty means unset, as for CUTE_SERVER
             os.environ.pop("CUTE_CA", None)
 
     return click.option(
@@ -118,16 +118,16 @@ def on_loop(command: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T]:
 
 
 def urls_of(server: str | None) -> list[str]:
-    """Return the nodes a command was told to ask."""
+    """Return the URLs from `--server`, CUTE_SERVER or the default, in that order."""
     group_server = click.get_current_context().find_root().obj
     text = server or group_server or os.environ.get("CUTE_SERVER") or DEFAULT_SERVERS
     return [url.strip() for url in text.split(",") if url.strip()]
 
 
 def client_of(kind: type[C], server: str | None) -> C:
-    """Return a client of the nodes a command was told to ask; click.UsageError for a wrong URL.
+    """Return a client for the command's nodes. Raises click.UsageError for an invalid URL.
 
-    A `kind` that has no more calls than the command needs takes less time to import.
+    A `kind` with only the calls that the command needs is faster to import.
     """
     try:
         return kind(urls_of(server), ca=os.environ.get("CUTE_CA"))
@@ -139,12 +139,12 @@ def client_of(kind: type[C], server: str | None) -> C:
 async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
     """Return a client that has reached a node.
 
-    Raises ClusterUnreachable if none answers within 5 s, click.UsageError for a wrong URL.
+    Raises ClusterUnreachable if none responds within 5 s, click.UsageError for an invalid URL.
     """
     from ...client.errors import OffsetTrimmed, Unavailable
 
     async with client_of(kind, server) as client:
-        with suppress(Unavailable):  # a node answered: what it lacks may come while it is tried
+        with suppress(Unavailable):  # a node responded; it may become available during retries
             await client.cluster(timeout=FIRST_CONTACT_S)
         try:
             yield client
@@ -157,7 +157,7 @@ async def reaching(kind: type[C], server: str | None) -> AsyncIterator[C]:
 
 
 def _instead_of_pattern(error: Exception) -> str | None:
-    """Return what works, if `error` refuses a pattern that was given for a stream's name."""
+    """Return a hint if `error` rejects a pattern given where a stream name is expected."""
     context = click.get_current_context()
     given = context.params.get("stream") or context.params.get("name") or ""
     if not (is_pattern(given) and str(error).startswith(f"stream: {given!r}")):

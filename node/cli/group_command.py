@@ -25,11 +25,11 @@ if TYPE_CHECKING:
 
 
 AT_A_TIME = 32
-"""Groups that are removed at once."""
+"""Number of concurrent group deletions."""
 
 
 class GroupClient(GroupCalls, JobCalls):
-    """A client that knows groups, and what their workers have under way."""
+    """A client with the group and job calls."""
 
 
 @click.group(epilog="Example: cute group ls")
@@ -125,8 +125,7 @@ async def resend(stream: str, offsets: tuple[int, ...], server: str | None, as_j
 
 
 class PositionLast(click.Command):
-    """A command whose last argument may begin with a minus, as `-10m` does, without being an
-    option."""
+    """A command whose last argument can start with a minus, as in `-10m`."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         positions = [each for each in args if re.match("-[0-9]", each)]
@@ -202,7 +201,7 @@ async def rm(
 async def _remove(
     client: GroupClient, pattern: str, idle_ms: int | None, *, is_sure: bool, as_json: bool
 ) -> int:
-    """Remove groups, and say how many; those that have consumers stay."""
+    """Remove the matching groups and print the count; groups with consumers are kept."""
     found = [each for each in await client.groups() if fnmatchcase(each.name, pattern)]
     names = [each.name for each in found if idle_ms is None or _is_idle(each, idle_ms)]
     if names and not is_sure and sys.stdin.isatty():
@@ -218,7 +217,7 @@ async def _remove(
                 print(f"cute: {name} was not deleted: {error.detail}", file=sys.stderr)
                 kept.append(name)
             except UnknownGroup:
-                pass  # somebody else has removed it
+                pass  # already removed by another client
             else:
                 deleted.append(name)
 
@@ -236,7 +235,7 @@ def _is_idle(group: GroupInfo, idle_ms: int) -> bool:
 
 
 async def _offset_of(client: AsyncClient, stream: str, position: Position) -> int:
-    """Return the offset that a position means in a stream as it is now."""
+    """Resolve a position to an offset in the stream's current state."""
     if stream.startswith("@"):
         return await index_at(client, stream[1:], position)
     if position.timestamp is not None:
@@ -255,7 +254,7 @@ def _who_works(position: GroupPosition) -> str | None:
 
 
 def _in_words(jobs: JobCounts) -> str:
-    """Return how many there are in each state that has some, `3 taken, 1 delayed`."""
+    """Return the nonzero job counts by state, such as `3 taken, 1 delayed`."""
     counts = [f"{count:,} {state}" for state, count in asdict(jobs).items() if count]
     return ", ".join(counts) or "nothing under way"
 

@@ -1,4 +1,4 @@
-"""Lines of a file or pipe as records, in bounded memory and whatever bytes they hold."""
+"""Reading lines of arbitrary bytes from a file or pipe, in bounded memory."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ CHUNK_BYTES = 256 * 1024
 CHUNKS_AHEAD = 4
 LINE_BYTES_MAX = 16 * 1024 * 1024
 PAUSE_S = 0.1
-"""Silence after which the input counts as paused; it may stay so for hours."""
+"""Idle time after which the input counts as paused; a pause can last for hours."""
 
 
 @contextmanager
 def opened(file: str) -> Iterator[int]:
-    """Open a file, "-" being stdin.
+    """Open a file; "-" is stdin.
 
-    Input that turns out to be no text ends the command, with a hint at what to type instead.
+    Input that is not plain text fails the command, with a hint on how to convert it.
     """
     descriptor = sys.stdin.fileno() if file == "-" else os.open(file, os.O_RDONLY)
     try:
@@ -51,10 +51,9 @@ async def lines_of(
 ) -> AsyncGenerator[list[bytes], None]:
     """Yield the lines of the descriptor `file` without their newline, as they arrive.
 
-    Nothing but b"\\n" ends a line; a last line without it is a line, too. Text is read as `plain`
-    does, which fills `forms`, unless it `is_raw`. With `has_pauses` an empty list says that nothing
-    more has come for a while. Raises OSError, NoPlainText, and click.ClickException for a line
-    above `bytes_max`.
+    Only b"\\n" ends a line; an unterminated last line also counts. Unless `is_raw`, the input is
+    decoded by `plain`, which fills `forms`. With `has_pauses`, an empty list signals a pause in the
+    input. Raises OSError, NoPlainText, and click.ClickException for a line longer than `bytes_max`.
     """
     rest: list[bytes] = []
     rest_bytes = 0
@@ -137,7 +136,7 @@ def retyped(file: str, programs: Sequence[str], command: tuple[str, str] = ("", 
 
 
 def tell_file(count: int) -> None:
-    """Say on stderr into which file records were printed, if the system knows."""
+    """If stdout is a regular file, report its path and the record count on stderr."""
     with suppress(OSError):
         if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
             path = os.readlink(f"/proc/self/fd/{sys.stdout.fileno()}")

@@ -24,7 +24,7 @@ POLL_S = 0.05
 ANSWER_TIMEOUT_S = 2.0
 _ENDED, _NO_MEMBER, _REFUSED = "ended", "not_a_member", "refused"
 _STUCK = {_ENDED, _NO_MEMBER, _REFUSED, "founding"}
-"""Reasons for not being ready that do not pass by themselves."""
+"""Reasons for not being ready that do not resolve on their own."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +46,7 @@ class NodePlace:
 
     @property
     def data(self) -> str:
-        """The node's own folder: it refuses one with files it did not write, such as a log."""
+        """The data folder. A node refuses one that contains foreign files, such as its log."""
         return os.path.join(self.folder, "data")
 
     @property
@@ -68,7 +68,7 @@ class NodeProcess:
             self.process.send_signal(number)
 
     async def ended(self) -> str:
-        """Wait until the process has ended, and return how, in words."""
+        """Wait for the process to exit, and return a description of how it exited."""
         code = await self.process.wait()
         how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
         return f"{self.place.id} (pid {self.process.pid}) {how}"
@@ -79,7 +79,7 @@ def check_ports(places: Sequence[NodePlace]) -> None:
     for place in places:
         for kind, port in (("http", place.http_port), ("raft", place.raft_port)):
             with socket.socket() as probe:
-                # As the node will: what merely lingers after a connection is no obstacle.
+                # As the node does, so that sockets in TIME_WAIT do not block the port.
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 try:
                     probe.bind((HOST, port))
@@ -126,13 +126,13 @@ def open_log(place: NodePlace) -> BinaryIO:
 
     make_folders(place.folder, 0o777)
     OS_FILES.sync_folder(os.path.dirname(os.path.abspath(place.folder)))
-    log = open(place.log_path, "ab")  # noqa: SIM115  # the node has it
+    log = open(place.log_path, "ab")  # noqa: SIM115  # passed to the node
     share_owner(place.log_path)
     return log
 
 
 def last_line(place: NodePlace) -> str:
-    """Return the end of what the node has written into its log."""
+    """Return the last line of the node's log."""
     with open(place.log_path, "rb") as log:
         log.seek(max(0, os.path.getsize(place.log_path) - 2000))
         return log.read().decode(errors="replace").rstrip().rpartition("\n")[2]
@@ -184,10 +184,10 @@ async def readiness_of(nodes: Sequence[NodeProcess]) -> Readiness:
 
 
 def ask(place: NodePlace) -> tuple[int, str, dict[str, object]]:
-    """Ask a node whether it is ready: status, leader, and the problem if it is not.
+    """Query a node's readiness; return the HTTP status, the leader and the response body.
 
-    Uses the standard library: importing the product's client takes as long as a node's start, on
-    the processors that the nodes are starting on.
+    Uses the standard library: importing the client takes as long as starting a node, and would
+    compete with the starting nodes for CPU.
     """
     connection = HTTPConnection(HOST, place.http_port, timeout=ANSWER_TIMEOUT_S)
     try:

@@ -1,4 +1,4 @@
-"""`cute log`: what is in a stopped node's files, and whether it is sound."""
+"""`cute log`: inspect and verify a stopped node's files."""
 
 from __future__ import annotations
 
@@ -152,7 +152,7 @@ def _opened(path: str) -> Iterator[StoppedFolder]:
 
 
 def _line(row: Row) -> str:
-    """Return a row as one line: its place and kind, then what it says."""
+    """Format a row as one line: file, position and kind, then the other fields."""
     rest = {name: value for name, value in row.items() if name not in ("file", "position", "kind")}
     words = [f"{name}={_compact(value)}" for name, value in rest.items() if value is not None]
     return "\t".join((row["file"], str(row["position"]), row["kind"], " ".join(words)))

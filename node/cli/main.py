@@ -3,7 +3,7 @@
 A command's module is imported when the command is called, so that `cute --help` and a shell's
 completion load neither aiohttp nor rich.
 
-Exit codes: 0 done, 1 refused or failed, 2 wrong usage, 3 outcome unknown (it may have happened),
+Exit codes: 0 success, 1 refused or failed, 2 usage error, 3 outcome unknown (it may have happened),
 4 no node reachable, 130 interrupted.
 """
 
@@ -94,7 +94,7 @@ OTHER_VERBS = {
     "rm": ("revoke",),
     "show": ("info",),
 }
-"""Aliases of subcommands behind `stream`, `group` and so on, where the group lacks the name."""
+"""Aliases of subcommands of `stream`, `group` and so on, where the group lacks the name."""
 GROUPS_OF_VERBS = {
     "alter": "stream",
     "commit": "group",
@@ -104,7 +104,7 @@ GROUPS_OF_VERBS = {
     "revoke": "token",
     "trim": "stream",
 }
-"""Groups by the subcommands that people type without them."""
+"""The group to suggest for each subcommand that is typed without one."""
 
 
 class ReaderHasEnough(Exception):
@@ -130,7 +130,7 @@ class LazyGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """Take other names for a command, and `help` in front of one or behind its group."""
+        """Resolve command aliases, and `help` before a command or after its group."""
         if args[0] == "help":
             args = [*args[1:], "--help"]
         args = [*OTHER_NAMES.get(args[0], args[0]).split(), *args[1:]]
@@ -190,8 +190,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 def run(arguments: Sequence[str] | None = None) -> int:
     """Run `cute` with `arguments` (by default the process's) and return its exit code."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
-        if getattr(sys, name) is None:  # whoever started the command had closed it
-            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115  # it stays
+        if getattr(sys, name) is None:  # closed by the parent process
+            setattr(sys, name, open(os.devnull, mode, encoding="utf-8"))  # noqa: SIM115  # kept open
     with escaping_terminals():
         return _run(arguments)
 
@@ -250,7 +250,7 @@ def _next_step(error: Exception) -> str | None:
 
 
 def _exit_code_of(error: Exception) -> int | None:
-    """Return the exit code for a failure one may meet; None for a bug."""
+    """Return the exit code for an expected failure; None for a bug."""
     from ...client.errors import ClusterUnreachable, OutcomeUnknown, Refused
 
     if isinstance(error, ClusterUnreachable):

@@ -113,7 +113,7 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         from ..node import run_node
 
     configure_logging(config.log_level, config.log_format)
-    # A write to the log ends on a thread, which needs Python's lock three times, and would wait for
+    # A log write completes on a thread, which needs the GIL three times, and would wait for
     # 5 ms each time while the event loop is busy.
     sys.setswitchinterval(0.001)
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
@@ -122,16 +122,16 @@ def _run(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
 
 @contextmanager
 def quick_imports() -> Iterator[None]:
-    """Import without three costs that take much of a start and are of no use here.
+    """Speed up imports by skipping three costs that dominate startup and are not needed.
 
-    These are garbage collection (what is imported stays, and is frozen); the system's certificates,
-    which aiohttp reads twice on import (`trust_for` reads them when needed); and pysyncobj's
-    encryption, which also takes 6 MiB of memory.
+    These are garbage collection (imported objects are permanent, and are frozen); the system's CA
+    certificates, which aiohttp reads twice on import (`trust_for` reads them when needed); and
+    pysyncobj's encryption, which also uses 6 MiB of memory.
     """
     kept = {name: os.environ.get(name) for name in ("SSL_CERT_FILE", "SSL_CERT_DIR")}
     os.environ.update(dict.fromkeys(kept, os.devnull))
     gc.disable()
-    encryption = sys.modules.setdefault(_ENCRYPTION, None)  # type: ignore[arg-type]  # how Python is told that there is none
+    encryption = sys.modules.setdefault(_ENCRYPTION, None)  # type: ignore[arg-type]  # None makes the import fail
     try:
         yield
     finally:

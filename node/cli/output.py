@@ -1,9 +1,9 @@
-"""Output for people and for programs: tables and colour on a terminal, else plain lines.
+"""Output formatting: tables and colour on a terminal, plain lines otherwise.
 
-Names, keys, values and errors are what clients have sent. None of them may control a terminal:
-all that `cute` prints there passes through `escaping_terminals`. To a pipe values go as they are.
+Names, keys, values and errors come from clients and must not be able to control a terminal, so all
+terminal output passes through `escaping_terminals`. Values written to a pipe are unchanged.
 
-Only a terminal makes this module import rich.
+rich is imported only for a terminal.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
-"""Characters that move the cursor, end a line, or turn the direction of writing around."""
+"""Characters that move the cursor, end a line, or change the text direction."""
 
 
 def escaped(text: str, *, kept: str = "") -> str:
-    """Return text with its control characters as JSON writes them, but for those `kept`."""
+    """Return `text` with its control characters JSON-escaped, except those in `kept`."""
     return _CONTROLS.sub(lambda it: it[0] if it[0] in kept else json.dumps(it[0])[1:-1], text)
 
 
@@ -58,7 +58,7 @@ class _Escaping(io.BufferedIOBase):
 
 @contextmanager
 def escaping_terminals() -> Iterator[None]:
-    """Have stdout and stderr, where they are terminals, show control characters."""
+    """Escape control characters on stdout and stderr if they are terminals."""
     before = sys.stdout, sys.stderr
     sys.stdout, sys.stderr = map(_escaping, before)
     try:
@@ -128,7 +128,7 @@ def print_table(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Non
 
 
 def print_facts(facts: Mapping[str, object]) -> None:
-    """Print names and values, one pair a line; to a pipe with a tab between."""
+    """Print one name and value per line; tab-separated in a pipe."""
     if sys.stdout.isatty():
         print_table(("", ""), list(facts.items()))
         return
@@ -137,7 +137,7 @@ def print_facts(facts: Mapping[str, object]) -> None:
 
 
 def in_words(value: object) -> str:
-    """Return the text that people read, with a unit where there is one."""
+    """Return a human-readable form of the value, with its unit if it has one."""
     if isinstance(value, Size):
         return about_size(value)
     if isinstance(value, Span):

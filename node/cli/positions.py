@@ -1,4 +1,4 @@
-"""Values of flags as people write them: an offset or a time, a duration, a size."""
+"""Parsers for option values: an offset or time, a duration, a size."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class Position:
 
 
 class PositionType(click.ParamType[Position]):
-    """An integer of up to 12 digits is an offset (negative: from the end), all else a time.
+    """An offset (an integer of up to 12 digits; negative counts from the end), or else a time.
 
-    A record's timestamp has more digits: ms since 2001 or later.
+    Timestamps in ms have more digits from the year 2001 on.
     """
 
     name = "OFFSET|TIME"
@@ -53,7 +53,7 @@ class PositionType(click.ParamType[Position]):
 
 
 def tell_of_each(partitions: int, start: Position, stop: Position | None = None) -> None:
-    """Say on stderr that a negative offset counts in each partition, if there are several."""
+    """Note on stderr that a negative offset applies to each partition, if there are several."""
     for position in (start, stop):
         if partitions > 1 and position is not None and (offset := position.offset or 0) < 0:
             told = f"{offset} counts from the end of each of {partitions} partitions"
@@ -62,7 +62,7 @@ def tell_of_each(partitions: int, start: Position, stop: Position | None = None)
 
 
 def has_zone(text: str) -> bool:
-    """Return whether `text` is a time that means the same in every time zone, and no number."""
+    """Return whether `text` is a non-numeric time that does not depend on the local time zone."""
     try:
         return not text.isdigit() and parse_place(text) >= 0
     except ValueError:
@@ -86,7 +86,7 @@ class LocalPath(click.Path):
 
 
 class Amount(click.ParamType[Any]):
-    """A number in the unit of its flag, or with one: `--seconds 90` and `--seconds 1m30s`."""
+    """A number in the option's default unit, or with a unit: `--seconds 90`, `--seconds 1m30s`."""
 
     def __init__(
         self, bounds: click.IntRange | click.FloatRange, parse: Callable[[str], float]

@@ -24,7 +24,7 @@ from .transfer.line_records import LineRecords, separator_of
 from .transfer.rows import rows_of, rows_option
 
 ATOMIC_BYTES_MAX = 16 * 1024 * 1024
-"""The most that is read for one atomic batch; the cluster's own limit is lower."""
+"""Maximum input size for one atomic batch; the cluster's own limit is lower."""
 
 
 @dataclass(slots=True)
@@ -38,7 +38,7 @@ class Tally:
     refused: int = 0
     unknown: int = 0
     failure: CuteError | None = None
-    """The first failure; one with an unknown outcome goes before a refusal."""
+    """The first failure; an unknown outcome takes precedence over a refusal."""
     _waiting: deque[tuple[int, asyncio.Future[list[int]]]] = field(default_factory=deque)
 
     def wait_for(self, count: int, future: asyncio.Future[list[int]]) -> None:
@@ -80,7 +80,7 @@ class Tally:
             self.failure = failure
 
     def print(self, *, as_json: bool) -> None:
-        """Print what is certain to stdout and what is not to stderr."""
+        """Print the acknowledged records' totals to stdout, and failures to stderr."""
         facts = {
             "count": self.count,
             "first_offset": self.first_offset,
@@ -227,8 +227,9 @@ async def produce(
 
 
 def text_of(file: str, words: Sequence[str]) -> str | None:
-    """Return the text of the one record that the arguments are; None if they name a file, or
-    stdin. Says on stderr what is taken for what. Raises click.UsageError if it may be either.
+    """Return the arguments as the text of one record; None if they name a file or stdin.
+
+    Notes the interpretation on stderr. Raises click.UsageError if the arguments are ambiguous.
     """
     if not words and (file == "-" or os.path.exists(file)):
         if file == "-" and sys.stdin.isatty():

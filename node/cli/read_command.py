@@ -31,9 +31,9 @@ from .positions import Position, PositionType, tell_of_each
 Format = Literal["value", "json"]
 
 _LATER_BYTES_MAX = 128 * MiB
-"""Bytes searched for earlier records behind the first one that is too late for `--to`."""
+"""Bytes searched for earlier records after the first one that is too late for `--to`."""
 _PAGE_RECORDS_MIN = 1000
-"""Least page size where records are filtered by time."""
+"""Minimum page size where records are filtered by time."""
 
 
 class Render(Protocol):
@@ -314,7 +314,7 @@ async def tail(
 
     task = asyncio.current_task()
     assert task is not None
-    # To interrupt is the way to end it, hence no failure.
+    # An interrupt is the normal way to stop, so it is not a failure.
     asyncio.get_running_loop().add_signal_handler(signal.SIGINT, task.cancel)
     try:
         async with connected(server) as client:
@@ -351,7 +351,7 @@ async def tail(
 
 
 async def _range_from(client: AsyncClient, stream: str, start: Position) -> Range:
-    """Return where `start` is, and the end as it is now if that is a time."""
+    """Return the range from `start`; if that is a time, it stops at the current end."""
     if start.timestamp is None:
         return Range(stream, start.offset, None)
     end = (await client.stream(stream)).high_watermark
@@ -376,9 +376,10 @@ async def _end_of(
 async def _end_of_search(
     client: AsyncClient, stream: str, start: Position, until: int, consistency: str
 ) -> int:
-    """Return the offset up to which records before `until` (ms) are looked for.
+    """Return the offset at which to stop searching for records before `until` (ms).
 
-    That is the end, or far enough behind the first later record to cover slightly unordered times.
+    That is the end of the stream, or far enough after the first later record to cover slightly
+    out-of-order timestamps.
     """
     page = await client.read_page(stream, timestamp=until, limit=1, consistency=consistency)
     end = page.high_watermark

@@ -1,4 +1,4 @@
-"""`cute recover`: what to do on stopped nodes after a majority is lost for ever."""
+"""`cute recover`: offline recovery after the permanent loss of a majority."""
 
 from __future__ import annotations
 
@@ -139,7 +139,7 @@ def unfence(path: str, confirm: str | None, as_json: bool) -> None:
 
 
 def cluster_of(text: str, node: str) -> dict[str, Address]:
-    """Return the addresses that `--cluster` names, those of `node` among them."""
+    """Parse the addresses in `--cluster`, which must include `node`."""
     try:
         addresses = parse_cluster(text)
     except ValueError as error:
@@ -198,7 +198,7 @@ def _extent(stream: StreamExtent | None) -> str | None:
 
 
 def print_recovery(done: Recovery, others: Sequence[str]) -> None:
-    """Tell what the new cluster has, and how it goes on."""
+    """Print the new cluster's contents and the next steps."""
     print(f"{done.node} is the new cluster {done.new_cluster_id}")
     for name, stream in done.streams.items():
         print(f"kept {name}: {_extent(stream)}{_until(stream)}")

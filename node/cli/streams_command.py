@@ -158,7 +158,7 @@ async def rm(name: str, is_sure: bool, server: str | None, as_json: bool) -> Non
 
 
 async def _whole(client: StreamCalls, name: str) -> str:
-    """Return in words what is deleted with the stream."""
+    """Describe the stream with its partition and record counts, for the confirmation prompt."""
     found = await _partitions(client, await client.stream(name))
     parts = f"{len(found)} partitions and " if len(found) > 1 else ""
     return f"{name} with {parts}{_offset_count(found):,} records"
@@ -199,7 +199,7 @@ def _show(stream: StreamInfo, totals: dict[str, object] | None = None, *, as_jso
 
 
 def _with_unit(name: str, value: object) -> object:
-    """Return a setting's number as what it counts; -1 is no limit, and stays."""
+    """Wrap a setting's number in the type of its unit; -1 (no limit) is left as it is."""
     if not isinstance(value, int) or value < 0:
         return value
     return (

@@ -1,4 +1,4 @@
-"""`cute token`: who may do what."""
+"""`cute token`: access tokens."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ async def create(
 
 
 async def _is_open(server: str | None) -> bool:
-    """Tell whether a node answers without a token. Removes the variable CUTE_TOKEN."""
+    """Return whether a node accepts requests without a token. Unsets CUTE_TOKEN."""
     if not os.environ.pop("CUTE_TOKEN", None):
         return True  # the token was just created without one
     try:

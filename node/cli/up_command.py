@@ -99,10 +99,9 @@ async def up(
 def _find_places(
     node_count: int, data: str, http_port: int | None, raft_port: int | None
 ) -> tuple[list[NodePlace], socket.socket]:
-    """Return the nodes' ports and folders; if no port is given, the first block of ports that is
-    free.
+    """Return the nodes' ports and folders; by default, the first free block of ports.
 
-    The socket claims the places against other `cute up` until it is closed. Raises
+    The socket reserves the ports against another `cute up` until it is closed. Raises
     click.ClickException that names a port in use.
     """
     if http_port is not None or raft_port is not None:
@@ -116,11 +115,11 @@ def _find_places(
 
 
 def _claim(places: Sequence[NodePlace]) -> socket.socket:
-    """Make sure that nobody has the ports, nor is about to start nodes on them."""
+    """Check that the ports are free, and reserve them against another `cute up`."""
     claim = socket.socket(socket.AF_UNIX)
     port = places[0].http_port
     try:
-        claim.bind(f"\0cute-up-{port}")  # an abstract name: gone with the process, however it ends
+        claim.bind(f"\0cute-up-{port}")  # an abstract name: released however the process exits
         check_ports(places)
     except OSError as error:
         claim.close()
@@ -143,9 +142,9 @@ def _places(node_count: int, data: str, http_port: int, raft_port: int) -> list[
 
 
 def _on_signals(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
-    """Let the first signal stop the nodes in order, a second one kill them.
+    """Stop the nodes gracefully on the first signal, and kill them on the second.
 
-    SIGHUP comes when the terminal is closed; under `nohup` the nodes go on.
+    Closing the terminal sends SIGHUP; under `nohup` the nodes keep running.
     """
 
     def stop() -> None:
@@ -161,9 +160,9 @@ def _on_signals(stopping: asyncio.Event, nodes: Sequence[NodeProcess]) -> None:
 
 
 async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_json: bool) -> int:
-    """Tell when the cluster is ready and when a node ends; return the exit code after the last.
+    """Report readiness and node exits; return the exit code once all nodes have exited.
 
-    That is 0 if all nodes ended well because they were told to.
+    The code is 0 if all nodes exited cleanly after a stop request.
     """
     places = [node.place for node in nodes]
     ready = asyncio.create_task(_print_ready(nodes, as_json=as_json))
@@ -179,7 +178,7 @@ async def _watch(nodes: Sequence[NodeProcess], stopping: asyncio.Event, *, as_js
 async def _tell_end(
     node: NodeProcess, places: Sequence[NodePlace], stopping: asyncio.Event
 ) -> bool:
-    """Wait for the node's end; return whether it went well, else say how it ended."""
+    """Wait for the node to exit; return whether it stopped cleanly, and report it if not."""
     told = await node.ended()
     if stopping.is_set() and node.process.returncode == 0:
         return True

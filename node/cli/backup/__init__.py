@@ -1,1 +1,1 @@
-"""Copies outside of the cluster: backups, and records as lines."""
+"""`cute backup`: creating, verifying and restoring backups."""

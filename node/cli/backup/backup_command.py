@@ -1,4 +1,4 @@
-"""`cute backup`: safety copies outside of the cluster."""
+"""`cute backup`: the commands that create, list, verify and restore backups."""
 
 from __future__ import annotations
 
@@ -156,7 +156,7 @@ def list_(url: str, cluster_id: str | None, as_json: bool) -> None:
 
 
 def _names(location: BackupLocation, cluster_id: str | None) -> list[str]:
-    """Return the backups that are meant, the oldest first. Raises BadBackup."""
+    """Return the names of the selected backups, oldest first. Raises BadBackup."""
     return names_in(location, *([known_owner(location, cluster_id)] if cluster_id else []))
 
 
@@ -247,7 +247,7 @@ def restore(
     from .restoring import build
 
     addresses = cluster_of(cluster, node)
-    # That indexes are built anew, and that the members are others, is how it has to be.
+    # Warnings about rebuilt indexes and changed members are expected during a restore.
     logging.getLogger("cute_logger").setLevel(logging.ERROR)
     if until is not None and until.stream is None:
         print(f"restoring up to {moment_text(until.timestamp)}", file=sys.stderr)

@@ -6,7 +6,7 @@
 
 The digest at the end of each name is the XXH3-128 of the file: one that was torn, changed or
 mixed up is noticed before any of it is used. Segments only grow, so a backup names the pieces that
-earlier ones have sent, and adds what is new. It exists once its own file does: that is last.
+earlier ones have sent, and adds what is new. It exists once its manifest, written last, does.
 
 Several clusters may keep theirs in one location. They share no file, and none removes another's.
 """
@@ -77,7 +77,7 @@ class Piece(NamedTuple):
 
     @classmethod
     def parse(cls, name: str) -> Piece | None:
-        """Parse a `label`, with or without a digest behind it."""
+        """Parse a `label`, with or without a trailing digest."""
         match = _PIECE.match(name)
         segment = parse_stem(match[2]) if match is not None else None
         if match is None or segment is None:
@@ -90,7 +90,7 @@ class Piece(NamedTuple):
 
 
 def time_text(timestamp_ms: int) -> str:
-    """Return the time as it stands in names; `--until` takes it, too."""
+    """Format a time as in backup names; `--until` accepts this format too."""
     moment = datetime.fromtimestamp(timestamp_ms // 1000, UTC)
     return f"{moment:%Y%m%dT%H%M%S}.{timestamp_ms % 1000:03d}Z"
 
@@ -114,7 +114,7 @@ def read_checked(location: BackupLocation, name: str) -> bytes:
 def with_links_resolved(
     location: BackupLocation, backup: Backup, batches: Iterable[Batch]
 ) -> Iterator[Batch]:
-    """Yield the batches, and in the place of a link those of its side. Raises StorageError."""
+    """Yield the batches, replacing each link with its staged batches. Raises StorageError."""
     for batch in batches:
         if not is_link(batch):
             yield batch
@@ -149,7 +149,7 @@ def names_in(location: BackupLocation, *cluster_ids: str) -> list[str]:
 
 
 def load(location: BackupLocation, name: str) -> Backup:
-    """Read a backup's own file. Raises BadBackup."""
+    """Read a backup's manifest. Raises BadBackup."""
     try:
         backup = msgspec.json.decode(read_checked(location, name), type=Backup)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
@@ -170,9 +170,9 @@ def prune(
 ) -> list[str]:
     """Remove the clusters' backups that are not needed to go back `keep_ms`, and unused files.
 
-    A backup goes when a later one is older than that, so the newest stays. A backup being made
-    meanwhile relies on the newest, and may take up to `UNUSED_S`. Other clusters' files stay.
-    Raises BadBackup if a backup cannot be read: then no data file is removed.
+    A backup is removed once a later one is older than that, so the newest is always kept. A
+    concurrent backup relies on the newest, and may take up to `UNUSED_S`. Other clusters' files are
+    kept. Raises BadBackup if a backup cannot be read; no data file is removed then.
     """
     oldest_kept = f"backups/{time_text(now_ms - keep_ms)}"
     names = names_in(location, *cluster_ids)

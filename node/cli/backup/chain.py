@@ -1,4 +1,4 @@
-"""The check of a stream's batches on their way into a backup and out of it."""
+"""Validation of a stream's batch chain during backup and restore."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from .catalog import BadBackup
 
 
 class Link(NamedTuple):
-    """The end that the next batch has to follow; None where it is unknown."""
+    """The offset and digest that the next batch must continue from; None if unknown."""
 
     next_offset: int | None
     digest: bytes | None
@@ -31,9 +31,9 @@ class Chain:
         return cls(Link(base_offset, None if base_offset else CHAIN_START))
 
     def take(self, data: bytes, name: str) -> int:
-        """Check the batches that come next, and return where the last whole one ends.
+        """Check the next batches, and return the end position of the last complete one.
 
-        Raises BadBackup, which calls `data` by `name`.
+        Raises BadBackup, using `name` to identify `data`.
         """
         batches, end, error = parse_all(data)
         if error is not None and not (batches and isinstance(error, IncompleteBatch)):

@@ -22,7 +22,7 @@ from ...setting_values import parse_path
 
 PARTIAL_SUFFIX = ".partial"
 _HAS_BUCKETS = re.compile("s3a?:|gcs?:|gs:|az:|abfss?:")
-"""Schemes of storage that needs no folders, and whose buckets are not ours to make."""
+"""Schemes of storage that needs no folders, and whose buckets are never created here."""
 _NOISE = re.compile(
     r"An error occurred \(.*?\) when .*?: |\?list-type=[^\" ]*"
     r"|Parameter validation failed:\s*|: Bucket name must match.*"
@@ -81,7 +81,7 @@ def location_at(url: str) -> BackupLocation:
 
 
 def _folder_of(url: str, rest: str | None) -> str:
-    """Return the absolute path of a folder; `rest` is what stands behind `file://`, if it does."""
+    """Return a folder's absolute path; `rest` is the part after `file://`, if any."""
     if rest is not None:
         rest = unquote(rest.removeprefix("localhost"))
         if not rest.startswith("/"):
@@ -165,7 +165,7 @@ class ObjectStorage:
             raise UnreachableLocation(f"{self.url}: {reason or type(error).__name__}") from error
 
     def _check_bucket(self) -> None:
-        """Raise UnreachableLocation if a "not found" can only mean the bucket."""
+        """Raise UnreachableLocation if "not found" can only mean that the bucket is missing."""
         if _HAS_BUCKETS.match(self.url):
             raise UnreachableLocation(f"{self.url}: no such bucket") from None
 
@@ -187,7 +187,7 @@ class ObjectStorage:
             with self._told():
                 data: bytes = self._system.cat_file(f"{self._root}/{name}")
         except UnreachableLocation:
-            # Amazon refuses a file that is not there, to whoever may not list the whole bucket.
+            # S3 reports a missing file as access denied, unless the caller may list the bucket.
             if name in self.sizes(name.rpartition("/")[0]):
                 raise
             raise FileNotFoundError(name) from None

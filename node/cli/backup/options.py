@@ -1,4 +1,4 @@
-"""Arguments that commands about backups share, and errors in plain words."""
+"""Arguments and error handling shared by the backup commands."""
 
 from __future__ import annotations
 

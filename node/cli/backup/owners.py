@@ -1,4 +1,4 @@
-"""Choosing the cluster whose backups are meant, where several share a location."""
+"""Selecting one cluster's backups when several clusters share a location."""
 
 from __future__ import annotations
 
@@ -50,9 +50,10 @@ def known_owner(location: BackupLocation, beginning: str) -> str:
 
 
 def one_owner(location: BackupLocation) -> str:
-    """Return the id of the cluster whose backups are there; ask if there are several.
+    """Return the id of the cluster that has backups there; prompt if there are several.
 
-    Raises BadBackup if there is none, click.UsageError if nobody can be asked.
+    Raises BadBackup if there is none, click.UsageError if a prompt is needed and stdin is not a
+    terminal.
     """
     names = defaultdict[str, list[str]](list)
     for name in names_in(location):

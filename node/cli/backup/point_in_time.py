@@ -1,9 +1,9 @@
 """Point-in-time restore: a backup, rolled forward with the records of the next backup.
 
-The earlier backup's state gets the records of all Raft entries up to the restore point. The rest
-stays as it was: groups' offsets, settings, and what was deleted or trimmed since, which is there
-again. A stream cannot go on where the next backup lacks records, because they were trimmed or
-compacted, or the stream deleted: it ends there, and is reported.
+The records of all Raft entries up to the restore point are appended to the earlier backup's state.
+Everything else stays as in that backup: group offsets, settings, and data deleted or trimmed since.
+If the next backup lacks a stream's records (trimmed, compacted, or the stream deleted), the stream
+ends there and is reported.
 """
 
 from __future__ import annotations
@@ -45,8 +45,9 @@ from .location import BackupLocation
 
 
 class RestorePoint(NamedTuple):
-    """The end of a restore: the last time wanted, ms since the Unix epoch, or a stream's first
-    offset that is not wanted."""
+    """The end of a restore: the last included time (ms since the Unix epoch), or a stream's first
+    excluded offset.
+    """
 
     timestamp: int = 0
     stream: str | None = None
@@ -87,6 +88,13 @@ def around(
 
 
 class PointInTimeRestore:
+    """Rolls a restored backup forward to a restore point, using the next backup's records.
+
+    Owns the later backup's state and the list of its new pieces. Only Raft entries before the first
+    excluded one are replayed, and a batch is appended only if it continues its stream's offsets, so
+    no gap arises. Streams that may end early are collected in `lacking`.
+    """
+
     def __init__(
         self, location: BackupLocation, backup: Backup, later: Backup, point: RestorePoint
     ) -> None:
@@ -103,11 +111,11 @@ class PointInTimeRestore:
         self._pieces = sorted(each for each in parsed if self._has_appends(each[0]))
 
     def _has_appends(self, piece: Piece) -> bool:
-        """Return whether the piece is of no side stream, and has its segment's every record."""
+        """Return whether the piece is not staged and its segment lacks no record."""
         if piece.stream not in self._names:
             return False
-        # What compaction made begins anew: the records that it replaced are not known any more.
-        # A settled link has a generation too, but lacks nothing.
+        # A compacted segment is rewritten: the records that it replaced are no longer known.
+        # A materialized link has a generation too, but lacks nothing.
         base_offset, generation = piece.segment
         row = self._then.streams[self._names[piece.stream]].segments.row_at(base_offset)
         is_dense = row is not None and row.count == row.end_offset - base_offset
@@ -122,7 +130,7 @@ class PointInTimeRestore:
             is_settled = piece.segment.generation > 0
             start = self._then.streams[self._names[piece.stream]].log_start_offset
             for stored in parse_all(read_checked(self._location, name))[0]:
-                # Compaction merges other batches than Kafka's; a trimmed link has lost its side.
+                # Compaction merges non-Kafka batches; a trimmed link has lost its staging stream.
                 is_merged = is_settled and stored.codec != CODEC_KAFKA
                 is_lost = is_link(stored) and stored.next_offset <= start
                 if stored.index > self._backup.index and not (is_merged or is_lost):
@@ -130,7 +138,7 @@ class PointInTimeRestore:
                         yield piece.stream, batch, is_settled or is_link(stored)
 
     def _end(self) -> int | None:
-        """Return the Raft index of the first entry that is not wanted; None if all are."""
+        """Return the Raft index of the first excluded entry; None if all are included."""
         return min(
             (
                 batch.index
@@ -187,9 +195,9 @@ class PointInTimeRestore:
                 self.lacking.add(name)
 
     def _create(self, machine: StateMachine, name: str, batch: Batch) -> None:
-        """Make a stream that came after the backup, with all partitions that its whole has later.
+        """Create a stream that is newer than the backup, with all partitions it has in the next.
 
-        An older stream of that name stays as it is, and gets no partitions.
+        An older stream of that name is left unchanged and gets no new partitions.
         """
         whole, then = whole_of(name), self._then.streams
         names = partitions_of(then, whole)

@@ -1,8 +1,8 @@
 """Restoring a backup as the data folder of a new cluster's first node, and verifying backups.
 
-Everything is built and checked in DIR/restoring, where no node looks. Then it is moved into place,
-with the format file last: a node that is started before that refuses the folder, and the same
-command begins again.
+Everything is built and checked in DIR/restoring, which nodes ignore, then moved into place with the
+format file last. A node started before that refuses the folder, and rerunning the command starts
+over.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def build(
 
 
 def _clear(files: FileSystem, path: str) -> None:
-    """Remove what an attempt before this one has left; refuse a folder with anything else."""
+    """Remove the leftovers of an earlier attempt; refuse a folder that contains anything else."""
     names = set(files.listdir(path)) - {LOCK_NAME, "lost+found"}
     is_ours = BUILDING in names and FORMAT_NAME not in names
     strange = names - {BUILDING, *_PARTS} if is_ours else names
@@ -110,7 +110,7 @@ def _append(files: FileSystem, folder: str, segment: SegmentName, data: bytes) -
 def check(
     location: BackupLocation, backup: Backup, bar: ByteBar, known: dict[str, tuple[Link, Link]]
 ) -> None:
-    """Read all of a backup as it would be restored, but for the pieces that are `known`.
+    """Read a whole backup as a restore would, except for the pieces in `known`.
 
     Raises BadBackup.
     """
@@ -127,7 +127,7 @@ def contents(
 ) -> Iterator[tuple[int, SegmentName, bytes]]:
     """Yield the checked bytes of all segments in order. Raises BadBackup.
 
-    Pieces in `known` are skipped; it has the links before and behind each piece that was checked.
+    Pieces in `known` are skipped; it has the links before and after each piece that was checked.
     """
     pieces = defaultdict[tuple[int, SegmentName], list[tuple[Piece, str]]](list)
     for name in backup.pieces:

@@ -1,8 +1,8 @@
 """Restoring one stream from a backup into a running cluster, with its groups' offsets.
 
-Records get new offsets if the old ones did not begin at 0, or compaction had left gaps. Each group
-goes on at its next record, at whatever offset that is now. Meanwhile leases keep consumers out: one
-that found the stream half restored would begin anew.
+Records get new offsets if the old ones did not start at 0, or compaction left gaps. Each group
+resumes at its next record, at that record's new offset. Leases keep consumers out meanwhile: one
+that found the stream half restored would start from the beginning.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ LEASE_S = 300.0
 
 
 class NotBrought(StorageError):
-    """The stream cannot be brought back; the message says why."""
+    """The stream cannot be restored; the message says why."""
 
 
 class Occupied(NotBrought):
@@ -63,7 +63,7 @@ class Brought(NamedTuple):
     name: str
     records: int
     groups: list[GroupProgress]
-    """The groups that this run has placed."""
+    """The groups whose offsets this run has set."""
     kept: list[str]
     """The backup's other groups: they have an offset in the restored stream already."""
     was_there: bool
@@ -73,7 +73,7 @@ class Brought(NamedTuple):
 class _NewOffsets:
     """A map of old offsets to new ones, filled while the records pass.
 
-    An old offset maps to the first record at or behind it.
+    An old offset maps to the first record at or after it.
     """
 
     def __init__(self, wanted: Iterable[int]) -> None:
@@ -91,9 +91,14 @@ class _NewOffsets:
 
 
 class StreamReturn:
-    """The restore of one stream.
+    """Restores one stream's records and group offsets through the client.
 
-    `below` has, by partition name, the offset at which the records that still exist begin.
+    Holds the groups' leases until their offsets are committed. Every batch is appended
+    conditionally on its offset, with a deterministic idempotency key, so a rerun adds no duplicates
+    and a concurrent writer is detected.
+
+    `below` maps each partition name to the first offset that still exists; only earlier records are
+    restored.
     """
 
     def __init__(
@@ -119,14 +124,14 @@ class StreamReturn:
         """Fill streams that have passed `check_free`: empty ones, or those an earlier run began.
 
         `partitions`: the streams to fill, by their names in the backup. Raises NotBrought,
-        BadBackup, and what the client raises: LeaseLost if a consumer is at work already.
+        BadBackup, and what the client raises: LeaseLost if a consumer is already active.
         """
         groups = _progress(self._state)
         counts = {old: await self._count_if_filled(old, new) for old, new in partitions.items()}
         left = {name: groups[name] for name in partitions}
         for name, target in partitions.items():
             if counts[name] is not None:
-                # These groups may be at work again, or rewound on purpose: leave them alone.
+                # These groups may be consuming again, or rewound on purpose: leave them alone.
                 left[name] = [
                     each
                     for each in groups[name]
@@ -243,7 +248,7 @@ class StreamReturn:
                             yield record
 
     async def _set(self, lease: Lease, progress: GroupProgress) -> None:
-        """Commit the group's progress, unless it has gone further since, and end the lease."""
+        """Commit the group's progress, unless it has advanced since, and release the lease."""
         with suppress(ConditionFailed):
             if progress.open:
                 await BackupCalls(self._client).reopen(lease, progress.offset, progress.open)
@@ -255,7 +260,7 @@ class StreamReturn:
 
 
 def _progress(state: State) -> Mapping[str, list[GroupProgress]]:
-    """Return how far the groups had come, by stream."""
+    """Return the groups' progress in the backup, by stream."""
     groups = state.machine.groups
     jobs = {(group, stream): (end, [*opened]) for group, stream, end, opened in groups.jobs.dump()}
     found = defaultdict[str, list[GroupProgress]](list)

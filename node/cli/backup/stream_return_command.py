@@ -1,4 +1,4 @@
-"""`cute backup restore-stream`: one stream back into a running cluster."""
+"""`cute backup restore-stream`: restore one stream into a running cluster."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ async def restore_stream(
 
 
 async def _owner(client: AsyncClient, location: BackupLocation, wanted: str | None) -> str:
-    """Return the id of the cluster whose backups are meant: this one's, if it has any."""
+    """Return the id of the cluster to restore from: by default this one, if it has backups."""
     if wanted:
         return known_owner(location, wanted)
     own = (await client.cluster()).cluster_id
@@ -198,7 +198,7 @@ def _of_older_streams(
 
 
 async def _create(client: AsyncClient, state: State, names: Sequence[str], target: str) -> None:
-    """Make the stream with the settings and partitions that it had."""
+    """Create the stream with its original settings and partitions."""
     count = len(names) if len(names) > 1 else None
     await client.create_stream(target, state.machine.streams[names[0]].config, partitions=count)
 

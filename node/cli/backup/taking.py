@@ -1,8 +1,8 @@
-"""Taking a backup of a running cluster: one node's state at one Raft index, and its segments.
+"""Backing up a running cluster: one node's state at one Raft index, and its segments.
 
-Retention and compaction do not wait, so a segment may vanish while it is copied. The backup then
-copies the others and begins again with a newer state, of which it has nearly all. The next backup
-after an interrupted one does the same.
+Retention and compaction keep running, so a segment may vanish while it is copied. The backup then
+copies the other segments and retries with a newer state, most of which it already has. A backup
+after an interrupted one reuses its files in the same way.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from .chain import Chain, Link
 from .location import BackupLocation
 
 PIECE_BYTES = 16 << 20
-"""Most bytes of a segment in one file."""
+"""Maximum bytes of a segment in one file."""
 REQUEST_BYTES = 1 << 20
 COPIERS = 6
 """Concurrent copies: while some wait for a file to be durable, others fetch."""
@@ -47,7 +47,7 @@ ATTEMPTS = 20
 LEADERLESS_S = DEFAULT_TIMEOUT_S
 """Time without a leader after which a backup gives up, as other commands do."""
 LOOK_S = 1.0
-"""Interval of asking who leads, while the checkpoint is awaited."""
+"""Interval between leader checks while waiting for the checkpoint."""
 
 
 class SegmentGone(Exception):
@@ -74,6 +74,13 @@ async def take(calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> Ta
 
 
 class _Copy:
+    """One backup run: copies a checkpoint and its segments from a node to the location.
+
+    Owns the rate limit and the count of bytes sent, across attempts. Pieces contain only complete,
+    checked batches. The manifest is written last, and is removed again if a file that it needs has
+    vanished.
+    """
+
     def __init__(self, calls: BackupCalls, location: BackupLocation, bar: ByteBar) -> None:
         self._calls = calls
         self._location = location
@@ -236,7 +243,7 @@ def _usable(location: BackupLocation, cluster_id: str) -> Usable:
 
 
 def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
-    """Return the names of the pieces that are there of a segment, and what is left to be sent."""
+    """Return the names of a segment's reusable pieces, and the range left to send."""
     kept, start = list[tuple[Piece, str]](), 0
     while (found := usable.get((wanted.stream, wanted.segment, start))) is not None:
         if found[0].end > wanted.end:
@@ -253,7 +260,7 @@ def _plan(usable: Usable, wanted: Piece) -> tuple[list[str], Piece]:
 
 
 def _save(location: BackupLocation, backup: Backup) -> str:
-    """Write the backup's own file; raise SegmentGone if a file that it needs has vanished."""
+    """Write the manifest; raise SegmentGone if a file that it needs has vanished."""
     name = save(location, backup)
     if not {backup.checkpoint, *backup.pieces} <= location.sizes(backup.cluster_id).keys():
         location.remove(name)

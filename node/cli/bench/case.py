@@ -1,4 +1,4 @@
-"""Cases that are measured, and how they are shared out among worker processes. Pure."""
+"""Benchmark cases, and their division among worker processes. No I/O."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class Kind(StrEnum):
     ONE_IN_FLIGHT = "one-in-flight"
     """Each producer waits for the acknowledgement before it appends again."""
     PIPELINED = "pipelined"
-    """Producers send as fast as they may, many records under way."""
+    """Producers send as fast as they may, many records in flight."""
     FIXED_RATE = "fixed-rate"
     """Open loop: appends are due at fixed times, and latency counts from then."""
     CATCH_UP = "catch-up"
@@ -128,7 +128,7 @@ def fill_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> Assig
 
 
 def assignments_of(case: Case, servers: Sequence[str], streams: Sequence[str]) -> list[Assignment]:
-    """Share the case out, producer i and reader i on stream i modulo their number."""
+    """Divide the case among workers; producer or reader i uses stream i modulo the count."""
     if case.kind is Kind.CATCH_UP:
         return _assignments(case, "read", case.readers, servers, streams, case.records_kept)
     if case.kind is Kind.TAIL:

@@ -45,7 +45,7 @@ class Histogram:
         return self._sum_s / self.count if self.count else 0.0
 
     def percentile_s(self, percent: float) -> float:
-        """Return the smallest duration that `percent` of all do not pass; 0 if there are none."""
+        """Return the duration at percentile `percent`; 0 if the histogram is empty."""
         wanted = math.ceil(self.count * percent / 100)
         seen = 0
         for bucket, count in sorted(self._counts.items()):

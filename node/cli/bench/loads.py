@@ -23,7 +23,7 @@ from .target import Sender, Target
 
 POOL_BYTES = 4 * 1024 * 1024
 UNDER_WAY_MAX = 4096
-"""Limit of appends under way at a fixed rate; further ones start late, which adds to latency."""
+"""Limit of appends in flight at a fixed rate; further ones start late, which adds to latency."""
 GRACE_S = 30.0
 """Time after the end that readers wait for records that were appended in time."""
 
@@ -43,7 +43,7 @@ class Window:
 
 
 def values_of(value_bytes: int) -> Iterator[bytes]:
-    """Yield values of random bytes for ever, a new one each time until 4 MiB are made."""
+    """Yield random values endlessly, cycling through a pool of at most 4 MiB."""
     count = max(1, min(1024, POOL_BYTES // value_bytes))
     return cycle([os.urandom(value_bytes) for _ in range(count)])
 
@@ -84,7 +84,12 @@ def _targets(assignment: Assignment, open_target: OpenTarget) -> list[Target]:
 
 
 class _Load:
-    """The producers or readers of one assignment, which count into `share`."""
+    """Runs the producers or readers of one assignment.
+
+    Owns their tasks and records their results in `share`. Every record counts towards the total,
+    but latency is sampled only inside the measurement window. Paced loads measure from the
+    scheduled time, so a stall cannot hide latency.
+    """
 
     def __init__(self, assignment: Assignment, window: Window, share: Share) -> None:
         self._assignment = assignment
@@ -183,7 +188,7 @@ class _Load:
                 await self._send(sender, [stamped(next(values), due)], due)
 
     async def _follow(self, target: Target, stream: str) -> None:
-        """Read what arrives until all of it is here."""
+        """Read records as they arrive, until all expected ones have."""
         missing = self._assignment.records
         try:
             async with (

@@ -1,4 +1,4 @@
-"""Start the workers of a case, let them begin together, add up what they counted."""
+"""Start a case's workers together, and aggregate their counts."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ ANSWER_BYTES_MAX = 1 << 20
 
 
 class WorkerFailed(Exception):
-    """A worker ended without an answer; what it said is on stderr."""
+    """A worker exited without a result; its error output is on stderr."""
 
 
 async def measure(

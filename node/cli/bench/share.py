@@ -1,4 +1,4 @@
-"""Counts of one worker, and those that all of them make together. Pure."""
+"""Per-worker counts, and their aggregate. No I/O."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The system under test as the loads see it, and a Cute Logger cluster as one."""
+"""The interface to the system under test, and its implementation for Cute Logger."""
 
 from __future__ import annotations
 
@@ -19,10 +19,10 @@ Acknowledged = Callable[[BaseException | None], None]
 
 
 class Sender(Protocol):
-    """A pipeline of values, in order. Leaving its context waits for those under way."""
+    """A pipeline of values, in order. Leaving its context waits for those in flight."""
 
     async def send(self, values: Sequence[bytes], acknowledged: Acknowledged) -> None:
-        """Accept the values; wait while as much as allowed is under way."""
+        """Accept the values; wait while the in-flight limit is reached."""
 
 
 class Target(Protocol):
@@ -76,7 +76,7 @@ class CuteTarget:
             linger_ms=case.linger_ms,
             batch_bytes=case.batch_bytes,
             in_flight=case.in_flight,
-            # Twice what can be under way: enough for the next batches, and latency stays honest.
+            # Twice what can be in flight: enough for the next batches, and latency stays honest.
             buffer_bytes=2 * case.in_flight * max(case.batch_bytes, 2 * case.value_bytes),
         ) as producer:
             yield _CuteSender(producer)

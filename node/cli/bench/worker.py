@@ -3,8 +3,8 @@
     stdin:  the assignment, one line of JSON    stdout:  `ready`
             the common start, seconds                    the share, one line of JSON
 
-Several processes, because one Python client uses one processor: with readers by the dozen, or on
-more than one producer, it would measure itself.
+Workers are processes because one Python client uses one core: with dozens of readers or several
+producers, it would be the bottleneck.
 """
 
 from __future__ import annotations

@@ -109,7 +109,7 @@ class Authority:
 
 
 def opened(folder: Path) -> tuple[Authority, bool]:
-    """Return the CA in the folder, and whether it is new: then it has to be written.
+    """Return the CA in the folder, and whether it is new and still has to be written.
 
     Raises OSError, ValueError.
     """
@@ -123,9 +123,9 @@ def opened(folder: Path) -> tuple[Authority, bool]:
 
 
 def write(folder: Path, files: Mapping[str, bytes]) -> None:
-    """Replace each file as a whole, so that nobody reads half of one. Raises OSError.
+    """Replace each file atomically. Raises OSError.
 
-    The new file keeps the old one's owner and mode, as far as allowed.
+    The new file keeps the old one's owner and mode, where permitted.
     """
     for name, content in files.items():
         new, old = folder / f".{name}.new", folder / name

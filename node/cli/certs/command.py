@@ -1,4 +1,4 @@
-"""`cute certs`: certificates that nodes speak TLS with."""
+"""`cute certs`: TLS certificates for nodes."""
 
 from __future__ import annotations
 

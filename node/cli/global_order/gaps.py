@@ -1,4 +1,4 @@
-"""`--skip-gaps`: reads that go on where records were removed."""
+"""`--skip-gaps`: reads that continue past removed records."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ skip_gaps_option = click.option(
 async def past_gaps(
     read: ReadPages, stream: str, start: int | None = None, stop: int | None = None, **options: Any
 ) -> AsyncGenerator[Page, None]:
-    """Yield the pages of `read` that are kept, and name on stderr what is not."""
+    """Yield the pages of `read`, skipping removed records with a note on stderr."""
     while True:
         try:
             async with aclosing(read(stream, start, stop, **options)) as pages:

@@ -1,7 +1,7 @@
-"""Records of the one order, where a pattern stands in the place of a stream's name.
+"""Reads of the global order, used when a pattern is given instead of a stream name.
 
-Numbers in `--from` and `--to` are Raft indexes here. Times choose records by their own, which need
-not ascend, so a search for records before a time goes to the end of the order.
+Numbers in `--from` and `--to` are Raft indexes here. Times select records by timestamp. Timestamps
+need not ascend, so a search for records before a time runs to the end of the order.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ Records = AsyncGenerator[tuple[None, list[Record]], None]
 Pages = AsyncGenerator[LogPage, None]
 
 LATER_RECORDS_TOLD = 500_000
-"""Records too late for `--to` after which the user is told why the search is not over."""
+"""Number of records later than `--to` after which a note explains why the search continues."""
 _PAGE_RECORDS_MIN = 1000
-"""Least page size where records are filtered by time."""
+"""Minimum page size where records are filtered by time."""
 
 
 async def read_order(
@@ -90,7 +90,7 @@ async def tail_order(
 
 
 async def index_at(client: AsyncClient, streams: str, position: Position) -> int:
-    """Return the Raft index behind which a group goes on at `position`; a number is that index."""
+    """Return the Raft index after which a group resumes at `position`; a number is that index."""
     await _tell_of_none(client, streams)
     if position.timestamp:
         page = await client.read_log_page(
@@ -172,7 +172,7 @@ async def _first(pages: Pages, count: int) -> tuple[list[Record], int]:
 
 
 async def _tell_of_none(client: AsyncClient, streams: str) -> None:
-    """Name on stderr each name or pattern that means no stream: it may be misspelt."""
+    """Report on stderr each name or pattern that matches no stream: it may be misspelt."""
     for each in checked_patterns(streams).split(","):
         if not (await client.read_log_page(each, until=0)).streams:
             click.echo(f"cute: no stream matches {each}", err=True)

@@ -1,4 +1,4 @@
-"""`cute doctor`: one verdict, and what is wrong."""
+"""`cute doctor`: a health verdict and a list of problems."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .quorum import spare_count, voters_of
 VERDICTS: Final = ("fine", "attention", "down")
 """The verdict for each exit code."""
 ANSWER_S: Final = 2.0
-"""Time after which a node counts as silent."""
+"""Time after which a node counts as unresponsive."""
 
 
 @click.command(epilog="Example: cute doctor --server http://10.0.0.1:8101")
@@ -80,7 +80,7 @@ def _summary(info: ClusterInfo | None, findings: list[Finding]) -> str:
 
 
 async def ask_all(urls: list[str]) -> Survey:
-    """Ask the given nodes and those that they name; only by TLS if all given ones use it."""
+    """Query the given nodes and those they advertise; only over TLS if all given URLs use it."""
     scheme = "https:" if all(url.startswith("https:") for url in urls) else "http"
     views: dict[str, ClusterInfo] = {}
     failures: dict[str, str] = {}

@@ -1,4 +1,4 @@
-"""Findings about a cluster, from what its nodes report: causes first, the most serious first."""
+"""Diagnosis of a cluster from its nodes' reports: causes first, most serious first."""
 
 from __future__ import annotations
 
@@ -42,17 +42,17 @@ class Finding:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """Answers of every node that is known, and failures to get one."""
+    """The responses of all known nodes, and the errors of those that did not respond."""
 
     views: Mapping[str, ClusterInfo]
     """Each node's view of the cluster, by its address."""
     failures: Mapping[str, str]
-    """The errors of the nodes that did not answer, by address."""
+    """The errors of the nodes that did not respond, by address."""
     certificate_ends: Mapping[str, float] = field(default_factory=dict)
     """Expiry of certificates, seconds since the epoch, by address."""
 
     def best(self) -> ClusterInfo:
-        """Return the leader's view, or else the most advanced one; of a replaced cluster last."""
+        """Return the leader's view, or else the most advanced one; replaced clusters rank last."""
         views = self.views.values()
         replaced = {cluster_id for view in views for cluster_id in view.replaces}
         current = [view for view in views if view.cluster_id not in replaced and not view.fenced_by]
@@ -178,8 +178,8 @@ def _disks(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _page(failure: str) -> str:
-    """Return the runbook for a node that did not answer, by the error's text."""
-    if "is fenced" in failure:  # it takes no token but the root token
+    """Choose the runbook for a node that did not respond, from the error's text."""
+    if "is fenced" in failure:  # a fenced node accepts only the root token
         return "two-clusters"
     return "certificates" if "certificate" in failure else "peer-down"
 
@@ -252,7 +252,7 @@ def _backups(info: ClusterInfo) -> Iterator[Finding]:
 
 
 def _of_nodes(info: ClusterInfo) -> Iterator[Finding]:
-    """Yield what nodes say of themselves, one kind after the other."""
+    """Yield findings from the nodes' own reports, grouped by kind."""
     slow_network = partial(_slow_network, info)
     checks: tuple[Callable[[NodeInfo], _Found], ...]
     checks = (_damage, _disk_soon, _clock, _behind, _slow_disk, slow_network, _few_files)

@@ -40,7 +40,7 @@ _TIMEX_BYTES: Final = 512
 
 
 def check(config: NodeConfig) -> int:
-    """Print what was found, a line each, and return the exit code."""
+    """Print one line per check, and return the exit code."""
     worst = OK
     print(f"ok: settings: {config.id} of {', '.join(sorted(config.cluster))}")
     if changed := changed_texts(config):
@@ -154,7 +154,7 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
     try:
         certificates = certificates_of(config)
     except ConfigError:
-        return  # `_certificates` says so
+        return  # `_certificates` reports it
     for node, (host, _) in config.peers.items():
         address = (host, config.http[1])
         if address == config.http:
@@ -170,7 +170,7 @@ def _clocks_of_peers(config: NodeConfig) -> Iterator[tuple[int, str]]:
             connection.request("GET", "/livez")
             told = parsedate_to_datetime(connection.getresponse().headers["Date"])
         except (OSError, http.client.HTTPException, TypeError, ValueError):
-            continue  # nobody, or no node
+            continue  # unreachable, or not a node
         finally:
             connection.close()
         ahead_s = time.time() - told.timestamp() - 0.5

@@ -17,7 +17,7 @@ def majority_of(info: ClusterInfo) -> int:
 
 
 def spare_count(info: ClusterInfo) -> int:
-    """Return how many more nodes may fail while appends go on; below 0 if they do not."""
+    """Return how many more voters can fail before appends stop; negative if they have."""
     return sum(node.connected for node in voters_of(info)) - majority_of(info)
 
 
@@ -30,7 +30,7 @@ class Answer:
 
 
 def may_stop(info: ClusterInfo, node: str, commit_index: int) -> Answer:
-    """Judge by the leader's view; a node that has not reached `commit_index` does not count."""
+    """Decide from the leader's view; a node that has not reached `commit_index` does not count."""
     member = next((each for each in info.nodes if each.id == node), None)
     if member is None:
         return Answer(False, f"there is no {node}, only {_names(info.nodes)}")

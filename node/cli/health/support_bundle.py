@@ -108,7 +108,7 @@ async def _page(url: str) -> bytes:
 
 
 def _settings(path: str) -> dict[str, object]:
-    """Return what a node would take from this file."""
+    """Return the known settings in this file."""
     try:
         given = tomllib.loads(read_plain(path).decode())
     except (OSError, ValueError) as error:

@@ -158,8 +158,10 @@ async def _by_query(
     count_max: int | None,
     options: dict[str, Any],
 ) -> None:
-    """Print the records that match; say how `read` understood the values if there are none, or
-    if a value might have meant a text."""
+    """Print the matching records.
+
+    If there are none, or a value was not read as text, note on stderr how `read` parsed the values.
+    """
     names = dict.fromkeys(name for item in words for name, _ in item)
     sources = {name: (await client.index(stream, name)).on for name in names}
     items = [
@@ -182,7 +184,7 @@ def _quoted(text: str) -> TypedTerm:
     try:
         text.encode()
     except UnicodeEncodeError:
-        return TypedTerm(text)  # bytes that are no UTF-8 never pass for JSON
+        return TypedTerm(text)  # invalid UTF-8 is never parsed as JSON
     return TypedTerm(json.dumps(text, ensure_ascii=False))
 
 
@@ -195,7 +197,7 @@ def _described(asked: dict[str, str | None], prefix: str | None, is_json: bool) 
 
 
 def _named(term: str, is_json: bool) -> str:
-    """Return in words what a term was taken for."""
+    """Describe how a term was interpreted."""
     try:
         said = json.loads(term) if is_json else term
     except ValueError:

@@ -37,7 +37,7 @@ def items_of(words: Sequence[str]) -> Words:
 
 
 def values_of(typed: str, *, is_json: bool, is_text: bool, is_list: bool) -> list[TermValue]:
-    """Return the values in `a,b,"c,d"`: one unless `is_list`; with `is_text` one, as it stands."""
+    """Parse the values in `a,b,"c,d"`: a list only if `is_list`; one literal if `is_text`."""
     if is_text:
         return [_text(typed)]
     if not is_list:
@@ -51,7 +51,7 @@ def values_of(typed: str, *, is_json: bool, is_text: bool, is_list: bool) -> lis
 
 
 def _value(typed: str, *, is_json: bool) -> TermValue:
-    """Return the scalar that `typed` spells in JSON, if it does and `is_json`; else the text."""
+    """Return `typed` as a JSON scalar if `is_json` and it parses as one; else as text."""
     if is_json:
         with suppress(msgspec.DecodeError, UnicodeError):
             return _scalars.decode(typed)

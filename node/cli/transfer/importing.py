@@ -29,7 +29,7 @@ _PARTITION = re.compile(r"@([0-9]{1,9})\Z")
 
 
 class NoRecord(ValueError):
-    """A line is no record; the message says why."""
+    """A line is not a valid record; the message says why."""
 
 
 class Importing:
@@ -58,7 +58,7 @@ class Importing:
 
     @contextmanager
     def accounted(self) -> Iterator[None]:
-        """Say how many records are in, whatever ends the import too early."""
+        """Report how many records were imported if the import ends early for any reason."""
         try:
             yield
         except BaseException:
@@ -78,9 +78,7 @@ class Importing:
         return bool(self._targets)
 
     async def add(self, line: bytes) -> None:
-        """Append the record that stands in a line, with others, once there are enough or `send` is
-        called. Raises NoRecord.
-        """
+        """Buffer a line's record until the batch is full or `send` is called. Raises NoRecord."""
         record, said, source = record_in(line)
         name = self._stream if source is None else await self._partition_for(source)
         if name not in self._targets:
@@ -126,7 +124,7 @@ class _Target:
     """The part of an import that goes to one partition.
 
     Each batch's idempotency key is a digest of the partition's lines up to its first record. So a
-    repeat finds each batch again, even if it ends earlier or later this time: a batch ends when the
+    rerun finds each batch again, even if it ends earlier or later this time: a batch ends when the
     input pauses or ends.
     """
 
@@ -176,7 +174,7 @@ class _Target:
                 there = await self._client.idempotency_receipt(self._stream, key)
                 offsets = range(there.first_offset, there.first_offset + there.count)
                 known = await self._alike(batch, offsets)
-                if known < min(len(batch), len(offsets)):  # another import began alike
+                if known < min(len(batch), len(offsets)):  # another import had the same prefix
                     key += f"-{keys[-1]}"
                     continue
                 self._ahead = offsets[known:]
@@ -188,7 +186,7 @@ class _Target:
                 return
 
     async def _alike(self, batch: list[Record | bytes | str], offsets: range) -> int:
-        """Return how many of the first records are what the stream has at these offsets."""
+        """Return how many leading records of `batch` equal the stream's records at `offsets`."""
         wanted, known = batch[: len(offsets)], 0
         if not wanted:
             return 0
@@ -207,8 +205,9 @@ def _content(record: Record | bytes | str) -> tuple[object, ...]:
 
 
 def record_in(line: bytes) -> tuple[Record, bytes, str | None]:
-    """Return the record that a line of JSON is, the line as `cute export` would print it, and the
-    partition that it names, if any. Raises NoRecord.
+    """Parse a JSON line into its record, its `cute export` form, and the partition it names.
+
+    The partition is None if the line names none. Raises NoRecord.
     """
     try:
         shape = json.loads(line)

@@ -2,8 +2,8 @@
 
     {"offset": 7, "timestamp": 1797547605492, "key": "c7", "value": "…", "headers": {"kind": "new"}}
 
-A key or value that is no UTF-8 stands as `key_b64`, `value_b64`. Where `headers` cannot hold all
-that a record has, `header_list` has them.
+A key or value that is not UTF-8 is written as `key_b64` or `value_b64`. `header_list` holds the
+headers if `headers` cannot represent them all.
 """
 
 from __future__ import annotations
@@ -116,7 +116,7 @@ async def _add(
     forms: list[str],
     is_rows: bool,
 ) -> None:
-    """Import a line, or say what it is and what to type instead. `text` is its context."""
+    """Import a line, or fail with its format and the command to use. `text` is its context."""
     is_first = not importing.has_begun
     try:
         await importing.add(line)

@@ -56,7 +56,7 @@ _CONTAINER_TEXT: Final = Form(
 
 
 def form_of(line: bytes, *, is_first: bool, text: bytes = b"") -> Form | None:
-    """Return the format of a line that is no record; None if it is a record with a mistake.
+    """Detect the format of a line that is not a record; None if it is a malformed record.
 
     `text` is the input so far, from this line on. After other records, a command is suggested only
     if it leaves those unchanged.

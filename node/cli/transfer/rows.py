@@ -42,8 +42,8 @@ _LINE_END: Final = re.compile(r"[\r\n][ \t\r\n]*")
 def rows_of(source: int, check: Callable[[bytes, int], object] | None = None) -> Iterator[int]:
     """Yield the descriptor of a file with a line of JSON for each row or value in `source`.
 
-    All input is read first, so that a mistake far down ends the command before anything is sent.
-    `check` is called with each line and its number, from 1, to find more mistakes.
+    All input is read first, so that an error near the end fails the command before anything is
+    sent. `check` is called with each line and its 1-based number, for further validation.
 
     Raises OSError, NoPlainText, and click.ClickException.
     """
@@ -72,7 +72,7 @@ def first_value(text: bytes) -> object:
 
 
 def columns_in(line: bytes) -> list[str]:
-    """Return the names of columns in a line that seems to be the first one of CSV, or nothing."""
+    """Return the column names if the line looks like a CSV header, else an empty list."""
     try:
         text = line.decode()
     except UnicodeDecodeError:
@@ -104,7 +104,7 @@ def _rows(text: IO[str]) -> Iterator[str]:
 
 
 def _values(text: IO[str]) -> Iterator[str]:
-    """Yield each value, those of an array one by one, as it stands there, but in one line."""
+    """Yield each JSON value, or each element of an array, verbatim but on one line."""
     decode = json.JSONDecoder().raw_decode
     part, at, count = "", 0, 0
     is_array = is_all = False
@@ -119,7 +119,7 @@ def _values(text: IO[str]) -> Iterator[str]:
             end = decode(part, at)[1] if sign else len(part)
         except (ValueError, RecursionError):
             end = len(part)
-        if end < len(part):  # a number at the end may go on
+        if end < len(part):  # a number at the end may be incomplete
             count += 1
             yield _LINE_END.sub("", part[at:end])
             at = end
