@@ -84,8 +84,8 @@ export async function send(method, path, body) {
   } catch (error) {
     if (!(error instanceof Unreachable)) throw error;
     throw new Problem({
-      title: "Nobody answered",
-      detail: "It may have been done, or not: look before you do it again.",
+      title: "No response",
+      detail: "The request may or may not have been applied. Check before you retry.",
     });
   }
   refresh();
@@ -144,7 +144,7 @@ async function ask(base, path, { method = "GET", headers = {}, body, signal, tim
     response = await fetch(base + path, { method, headers, body, signal: late.signal });
   } catch {
     if (!signal?.aborted) silentSince.set(base, performance.now());
-    throw new Unreachable("No node answers");
+    throw new Unreachable("No node responds");
   } finally {
     clearTimeout(timer);
   }

@@ -35,7 +35,7 @@ function Page() {
   const isLocked = useStore(locked);
   const main = useRef();
   const [section = "", name] = path;
-  const [title, View] = VIEWS[section] ?? ["Nothing here", Nowhere];
+  const [title, View] = VIEWS[section] ?? ["Not found", Nowhere];
   const heading = name ?? title;
   useEffect(() => {
     document.title = `${heading} · Cute Logger`;
@@ -108,8 +108,8 @@ function Away({ state }) {
   if (!isAway() || state.problem || !state.cluster) return null;
   const helper = state.cluster.nodes.find((node) => node.id === state.cluster.node);
   return html`<div class="away" role="status">
-    The node that this page came from (${new URL(HOME).host}) does not answer. It goes on with${" "}
-    <a href="${helper.http}/${location.hash}">${helper.id}</a>; open it there before you reload.
+    The node that served this page (${new URL(HOME).host}) does not respond. Now using${" "}
+    <a href="${helper.http}/${location.hash}">${helper.id}</a>; open the page there before you reload.
   </div>`;
 }
 
@@ -121,8 +121,8 @@ function Renewed({ state: { cluster } }) {
   first.current ??= version;
   if (version === first.current) return null;
   return html`<div class="away" role="status">
-    ${cluster.node} runs version ${version} now; this page is of ${first.current}.${" "}
-    <button type="button" onClick=${() => location.reload()}>Load it anew</button>
+    ${cluster.node} now runs version ${version}; this page is from ${first.current}.${" "}
+    <button type="button" onClick=${() => location.reload()}>Reload</button>
   </div>`;
 }
 
@@ -136,14 +136,14 @@ function SignIn({ isFenced }) {
     ${isFenced
       ? html`<h1>This node is fenced</h1>
           <p>
-            Another cluster has replaced its own, and it takes only the root token.${" "}
+            Another cluster has replaced this node's cluster, so it accepts only the root token.${" "}
             <${Runbook} name="two-clusters" />
           </p>`
-      : html`<h1>This cluster asks for a token</h1>
+      : html`<h1>This cluster requires a token</h1>
           <p>
-            ${hasToken() ? "The one you gave is not known, or has expired. " : ""}Whoever runs the
-            cluster makes one: <code>cute token create NAME</code>. This tab forgets it when it is
-            closed.
+            ${hasToken() ? "That token is unknown or has expired. " : ""}An administrator can
+            create one with <code>cute token create NAME</code>. The token is kept only until you close
+            this tab.
           </p>`}
     <${Field} label="Token">
       <input
@@ -158,8 +158,8 @@ function SignIn({ isFenced }) {
   </form>`;
 }
 
-const Nowhere = () => html`<h1>There is nothing at this address</h1>
-  <p><a href="#/">To the cluster</a></p>`;
+const Nowhere = () => html`<h1>Page not found</h1>
+  <p><a href="#/">Go to the cluster overview</a></p>`;
 
 watch();
 render(html`<${Page} />`, document.body);

@@ -25,8 +25,8 @@ export function Failure({ problem }) {
   if (!problem) return null;
   const isAway = problem instanceof Unreachable;
   return html`<div class="failure" role="alert">
-    <strong>${isAway ? "No node answers" : (problem.title ?? "This did not work")}</strong>
-    <span>${isAway ? "It is asked again by itself, as soon as one does." : problem.detail}</span>
+    <strong>${isAway ? "No node responds" : (problem.title ?? "Request failed")}</strong>
+    <span>${isAway ? "Retrying automatically." : problem.detail}</span>
   </div>`;
 }
 
@@ -44,7 +44,7 @@ export const Empty = ({ title, children }) =>
 export function Guarded({ draw }) {
   const [error] = useErrorBoundary((fault) => console.error(fault));
   if (!error) return html`<${Drawn} draw=${draw} />`;
-  const detail = `This is a fault of the page (${error}). Load it anew; if it comes back, please report it.`;
+  const detail = `This is a bug in the web UI (${error}). Reload the page; if it happens again, please report it.`;
   return html`<${Failure} problem=${{ title: "This cannot be shown", detail }} />`;
 }
 
@@ -99,12 +99,12 @@ export function Long({ all, wanted = "", textOf, children }) {
   const [limit, setLimit] = useState(SHOWN);
   const text = wanted.trim().toLowerCase();
   const found = text ? all.filter((each) => textOf(each).toLowerCase().includes(text)) : all;
-  if (text && !found.length) return html`<p class="hint">None of ${count(all.length)} has this in its name.</p>`;
+  if (text && !found.length) return html`<p class="hint">No match among ${count(all.length)} names.</p>`;
   const more = Math.min(found.length - limit, 4 * limit);
   return html`${children(found.slice(0, limit))}
     ${more > 0 &&
     html`<p class="rest">
-      These are ${count(limit)} of ${count(found.length)}.
+      Showing ${count(limit)} of ${count(found.length)}.
       <button type="button" onClick=${() => setLimit(limit + more)}>Show ${count(more)} more</button>
     </p>`}`;
 }
@@ -147,7 +147,7 @@ export function Dialog({ title, verb, act, isDanger, isReady = true, onClose, ch
         <button type="button" onClick=${onClose}>${act ? "Cancel" : "Close"}</button>
         ${act &&
         html`<button class=${isDanger ? "danger" : "main"} disabled=${!isReady || state.isBusy}>
-          ${state.isBusy ? "Under way …" : verb}
+          ${state.isBusy ? "Working …" : verb}
         </button>`}
       </footer>
     </form>

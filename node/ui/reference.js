@@ -83,7 +83,7 @@ function Details({ path, method, operation }) {
     <${Text} of=${operation.description} />
     <${Trial} ...${{ path, method, body }} parameters=${operation.parameters ?? []} />
     ${body && html`<h3>Body</h3><${Fields} schema=${body} />`}
-    ${success && html`<h3>Answer</h3><${Fields} schema=${success} />`}
+    ${success && html`<h3>Response</h3><${Fields} schema=${success} />`}
     <h3>Statuses</h3>
     <dl class="fields">
       ${answers.map(([status, { description }]) => html`<div><dt>${status}</dt><dd><${Text} of=${description} /></dd></div>`)}
@@ -119,7 +119,7 @@ function Trial({ path, method, parameters, body }) {
       const shown = isJson ? JSON.stringify(JSON.parse(content), null, 2) : content;
       setAnswer(`${response.status} ${response.statusText}\n\n${shown.slice(0, 100_000)}`);
     } catch (error) {
-      setAnswer(`No answer: ${error.message}`);
+      setAnswer(`No response: ${error.message}`);
     }
   };
   const change = (name) => (event) => setValues({ ...values, [name]: event.target.value });

@@ -17,7 +17,7 @@ export function kept(config) {
     config["retention.records"] >= 0 && `${count(config["retention.records"])} records`,
   ].filter(Boolean);
   const policy = config["cleanup.policy"];
-  const newest = policy.startsWith("compact") ? "the newest of each key" : "";
+  const newest = policy.startsWith("compact") ? "the newest record per key" : "";
   if (policy === "compact") return newest;
   return [newest, limits.join(", ")].filter(Boolean).join(", ") || "everything";
 }

@@ -26,24 +26,24 @@ function spare(nodes, cluster) {
  */
 export function verdict({ cluster, problem }) {
   if (problem && !cluster) return silence(problem);
-  if (!cluster) return { level: "wait", title: "Looking at the cluster …", troubles: [] };
+  if (!cluster) return { level: "wait", title: "Checking the cluster …", troubles: [] };
   if (problem) return silence(problem);
   if (cluster.fenced_by) return fenced(cluster);
   const troubles = troublesOf(cluster);
   if (!cluster.leader) return noLeader(cluster, troubles);
   if (refusesAppends(cluster)) {
-    return { level: "bad", title: "Appends are refused for want of room; reads go on.", troubles };
+    return { level: "bad", title: "Low disk space: appends are refused; reads still work.", troubles };
   }
   const left = spare(cluster.nodes, cluster);
-  const mayFail = left > 0 ? `${word(left)} may fail` : "none of them may fail";
+  const mayFail = left > 0 ? `${word(left)} can fail without an outage` : "any failure causes an outage";
   const silent = troubles.filter((each) => each.isSilent).map((each) => each.node);
   if (silent.length) {
     const down = `${list(silent)} ${silent.length > 1 ? "are" : "is"} down`;
-    const more = left > 0 ? `${word(left)} more may fail` : "no other node may fail";
-    return { level: "bad", title: `${down}; the cluster works, ${more}.`, troubles };
+    const more = left > 0 ? `can tolerate ${word(left)} more` : "cannot tolerate another";
+    return { level: "bad", title: `${down}; the cluster works, and ${more} ${left > 1 ? "failures" : "failure"}.`, troubles };
   }
   if (troubles.length) {
-    return { level: "warn", title: "The cluster works, and wants attention.", troubles };
+    return { level: "warn", title: "The cluster works, but needs attention.", troubles };
   }
   return { level: "good", title: healthy(cluster.nodes.length, mayFail), troubles };
 }
@@ -56,7 +56,7 @@ function refusesAppends({ nodes, leader }) {
 }
 
 function healthy(total, mayFail) {
-  if (total === 1) return "The only node is healthy; if it fails, the log stands still.";
+  if (total === 1) return "The only node is healthy; if it fails, the log is unavailable.";
   return `${total === 2 ? "Both" : `All ${word(total)}`} nodes are healthy; ${mayFail}.`;
 }
 
@@ -66,10 +66,10 @@ function silence(problem) {
   }
   return {
     level: "bad",
-    title: problem.code ? capital(`${problem.detail}.`) : "No node answers.",
+    title: problem.code ? capital(`${problem.detail}.`) : "No node responds.",
     detail: problem.code
       ? undefined
-      : "What is shown is old. Either all nodes are down, or this browser cannot reach them.",
+      : "The data shown is stale. Either all nodes are down, or this browser cannot reach them.",
     troubles: [],
   };
 }
@@ -78,7 +78,7 @@ function fenced({ node, cluster_id, fenced_by }) {
   return {
     level: "bad",
     title: `${node} is fenced: another cluster has replaced this one.`,
-    detail: `It belongs to ${cluster_id}, and serves nothing. Clients belong to ${fenced_by} now.`,
+    detail: `It belongs to ${cluster_id}, and serves no requests. Clients should use ${fenced_by}.`,
     runbook: "two-clusters",
     troubles: [],
   };
@@ -89,14 +89,14 @@ function noLeader(cluster, troubles) {
   const reasons = waits.map(([node, reason]) => `${node} ${reason}`);
   const heard = cluster.nodes.filter((node) => isHeard(node, cluster));
   if (heard.length && !heard.some((node) => node.role === "voter")) {
-    const advice = "If all are lost, a learner can take over.";
-    troubles = [{ title: "No voter is heard.", advice, runbook: "site-lost" }, ...troubles];
+    const advice = "If all voters are lost, you can fail over to a learner.";
+    troubles = [{ title: "No voter is reachable.", advice, runbook: "site-lost" }, ...troubles];
   }
   return {
     level: "bad",
-    title: "Nobody leads: appends wait, reads go on.",
+    title: "No leader: appends wait; reads still work.",
     detail: reasons.length
-      ? `Needed and missing: ${list(reasons)}. Start ${waits.length > 1 ? "them" : "it"} again.`
+      ? `Required nodes are missing: ${list(reasons)}. Start ${waits.length > 1 ? "them" : "it"} again.`
       : "The nodes are electing a leader; that takes about a second.",
     runbook: reasons.length ? (cluster.cluster_id === null ? "first-start" : "no-leader") : undefined,
     troubles,
@@ -114,22 +114,22 @@ function troublesOf(cluster) {
     const say = (title, advice, facts) => found.push({ node: node.id, title, advice, ...facts });
     if (!isHeard(node, cluster)) {
       const since = node.last_seen_ms == null ? "" : ` for ${about(node.last_seen_ms)}`;
-      const advice = `Look at its machine (${node.raft}) and its log; start it again.`;
+      const advice = `Check its host (${node.raft}) and its log, then restart it.`;
       const facts = { isSilent: node.role === "voter", runbook: "peer-down" };
-      say(`${node.id} has not been heard${since}.`, advice, facts);
+      say(`No contact with ${node.id}${since}.`, advice, facts);
       continue;
     }
     if (isShort(node)) {
-      const soon = node.disk_is_short ? "" : `, and is full in ${about(node.disk_full_in_ms)}`;
+      const soon = node.disk_is_short ? "" : `, and will be full in ${about(node.disk_full_in_ms)}`;
       const rests = node.disk_is_short ? "" : "It has filled steadily for hours. ";
-      const advice = `${rests}Trim streams, or give it room.`;
+      const advice = `${rests}Trim streams, or add disk space.`;
       const title = `The disk of ${node.id} has ${size(node.disk_free_bytes)} left${soon}.`;
       say(title, advice, { runbook: "disk-short" });
     }
     if (isClockWrong(node)) {
       const offset = node.clock_offset_ms;
       const way = offset > 0 ? "ahead" : "behind";
-      const advice = "Times of records depend on it: look at its NTP service.";
+      const advice = "Record timestamps depend on it: check its NTP service.";
       const title = `The clock of ${node.id} is ${about(Math.abs(offset))} ${way}.`;
       say(title, advice, { runbook: "clock-off" });
     }
@@ -141,7 +141,7 @@ function troublesOf(cluster) {
   }
   if (versions.size > 1) {
     const title = `Versions differ: ${list([...versions].sort())}.`;
-    const advice = "Finish the upgrade: new features wait for it.";
+    const advice = "Finish the upgrade: new features are disabled until then.";
     found.push({ title, advice, runbook: "upgrade" });
   }
   return found;
@@ -154,8 +154,8 @@ export function without(id, cluster, { isRemoved }) {
   const heard = voters.filter((node) => isHeard(node, cluster)).length;
   const total = isRemoved ? voters.length : cluster.nodes.filter((n) => n.role === "voter").length;
   const left = heard - (Math.floor(total / 2) + 1);
-  if (left < 0) return "Then nobody can lead, and appends are refused.";
+  if (left < 0) return "Then no leader can be elected, and appends are refused.";
   return left === 0
-    ? `Then ${plural(heard, "node")} ${heard === 1 ? "votes" : "vote"}, and none of them may fail.`
-    : `Then ${count(heard)} nodes vote, and ${word(left)} may fail.`;
+    ? `Then ${plural(heard, "node")} ${heard === 1 ? "votes" : "vote"}, and any failure causes an outage.`
+    : `Then ${count(heard)} nodes vote, and ${word(left)} can fail without an outage.`;
 }

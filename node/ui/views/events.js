@@ -60,7 +60,7 @@ export function Events() {
   const shown = chosen === "all" ? lines : lines.filter((line) => line.level !== "info");
   return html`<div class="heading">
       <h1>Events</h1>
-      <select aria-label="Which" value=${chosen} onChange=${(e) => setChosen(e.target.value)}>
+      <select aria-label="Level" value=${chosen} onChange=${(e) => setChosen(e.target.value)}>
         <option value="all">All</option>
         <option value="bad">Warnings and errors</option>
       </select>
@@ -72,11 +72,11 @@ export function Events() {
 
 export function Lines({ lines }) {
   if (!lines.length && hasToken()) {
-    return html`<${Empty} title="No log lines">Only admins see what nodes write into their logs.<//>`;
+    return html`<${Empty} title="No log lines">Only admins see the nodes' logs.<//>`;
   }
   if (!lines.length) {
-    return html`<${Empty} title="Nothing happened">
-      The last 200 lines of each node's log are shown here, from its start on.
+    return html`<${Empty} title="No events">
+      The last 200 lines of each node's log since it started are shown here.
     <//>`;
   }
   return html`<ol class="lines">

@@ -13,17 +13,17 @@ export const Columns = ({ isLog }) =>
 /** `found`: `{records, isBusy, problem, more}`. The children say that there is no record at all. */
 export function Outcome({ found: { records, isBusy, problem, more }, children }) {
   const isEmpty = !records.length && !problem;
-  if (isEmpty && isBusy) return html`<${Empty} title="Looking …" />`;
+  if (isEmpty && isBusy) return html`<${Empty} title="Searching …" />`;
   if (isEmpty && !more) return html`<${Empty} title="No records">${children}<//>`;
   const isWhole = !(more || isBusy || problem);
   return html`${isEmpty &&
-    html`<${Empty} title="Nothing so far">The search has paused: there are more records to look at.<//>`}
+    html`<${Empty} title="Nothing so far">The search has paused: there are more records to scan.<//>`}
     <p>
       ${(more || isBusy) &&
       html`<button type="button" disabled=${isBusy} onClick=${more}>
-          ${isBusy ? "Looking …" : isEmpty ? "Look further" : "More"}
+          ${isBusy ? "Searching …" : isEmpty ? "Continue searching" : "More"}
         </button>${" "}`}
       ${records.length > 0 &&
-      html`<small>${plural(records.length, "record")}${isWhole ? ", and no more." : " so far."}</small>`}
+      html`<small>${plural(records.length, "record")}${isWhole ? " in total." : " so far."}</small>`}
     </p>`;
 }

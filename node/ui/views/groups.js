@@ -24,8 +24,8 @@ function All() {
         all.length
           ? html`<${Positions} positions=${all.flatMap(positionsOf)} wanted=${wanted} />`
           : html`<${Empty} title="No consumer groups yet">
-              A group remembers how far its readers have come in a stream. One begins with its first
-              commit or lease.
+              A group tracks its consumers' offset in a stream. It is created by its first commit or
+              lease.
             <//>`}
     <//>`;
 }
@@ -95,10 +95,10 @@ const Bar = ({ share }) =>
 
 function Member({ of: { lease, jobs } }) {
   if (!lease && jobs) return html`workers <small>${countsOf(jobs)}</small>`;
-  if (!lease) return html`<i>nobody</i>`;
+  if (!lease) return html`<i>none</i>`;
   const left = Math.ceil(lease.expires_in_ms / 1000) * 1000;
   return html`<span class="data">${lease.member}</span>${" "}
-    <small>${left ? `for ${span(left)}` : "expired"}</small>`;
+    <small>${left ? `expires in ${span(left)}` : "expired"}</small>`;
 }
 
 /** `3 taken, 1 delayed` */
@@ -106,4 +106,4 @@ const countsOf = (jobs) =>
   Object.entries(jobs)
     .filter(([, number]) => number > 0)
     .map(([state, number]) => `${count(number)} ${state}`)
-    .join(", ") || "nothing under way";
+    .join(", ") || "no jobs in progress";

@@ -26,16 +26,16 @@ export function CreateIndex({ stream, onClose }) {
     <${Field} label="Name">
       <input required value=${name} onInput=${(event) => setName(event.target.value)} />
     <//>
-    <${Field} label="On" hint="key, header:NAME, or value:/a/place/in/its/JSON. Of arrays: header:NAME[], value:/tags/*">
+    <${Field} label="On" hint="key, header:NAME, or value:/json/pointer. For arrays: header:NAME[], value:/tags/*">
       <input required value=${on} onInput=${(event) => setOn(event.target.value)} />
     <//>
     <${Field} label="Kind">
       <select value=${kind} onChange=${(event) => setKind(event.target.value)}>
-        <option value="btree">btree: finds equal values, ranges and beginnings</option>
+        <option value="btree">btree: finds equal values, ranges and prefixes</option>
         <option value="bloom">bloom: finds equal values only; small</option>
       </select>
     <//>
-    <p>Every node looks through ${plural(stream.count, "record")}. Appends go on meanwhile.</p>
+    <p>Every node scans ${plural(stream.count, "record")}. Appends continue meanwhile.</p>
   <//>`;
 }
 
@@ -46,8 +46,8 @@ export function DropIndex({ stream, index, onClose }) {
   };
   return html`<${Dialog} title="Drop ${index.name}" verb="Drop" isDanger act=${act} onClose=${onClose}>
     <p>
-      Searches by ${index.name} are refused from then on. No record goes; to have the index again, all
-      nodes look through ${count(stream.count)} records anew.
+      Searches by ${index.name} will be refused. No records are deleted. To recreate the index, all
+      nodes must scan ${count(stream.count)} records again.
     </p>
   <//>`;
 }

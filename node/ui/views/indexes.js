@@ -22,8 +22,8 @@ export function Indexes() {
               ${(found) => html`<${IndexTable} indexes=${found} />`}
             <//>`
           : html`<${Empty} title="No indexes yet">
-              An index finds records by key, by a header, or by a place in their value. Open a stream
-              to make one, or: <code>cute index create orders by-user value:/user</code>
+              An index finds records by key, by a header, or by a field in their value. Open a stream
+              to create one, or run: <code>cute index create orders by-user value:/user</code>
             <//>`}
     <//>`;
 }
@@ -34,7 +34,7 @@ const withStream = ([stream, indexes]) => indexes.map((index) => ({ ...index, st
 export const IndexTable = ({ indexes, action }) =>
   html`<${Table}
     label="Indexes"
-    columns=${[["Stream"], ["Index"], ["On"], ["Kind", "wide"], ["Covers", "number"], ["State"], [""]]}
+    columns=${[["Stream"], ["Index"], ["On"], ["Kind", "wide"], ["Coverage", "number"], ["State"], [""]]}
   >
     ${indexes.map(
       (each) => html`<tr key=${`${each.stream}/${each.name}`}>

@@ -24,21 +24,21 @@ function OfStream({ group, stream }) {
   return html`<${Loaded} from=${usePolled(ask, 2_000, [path, limit])}>
     ${({ jobs, next_offset: next }) =>
       jobs.length > 0 &&
-      html`<h2>Under way in ${stream}</h2>
+      html`<h2>In progress in ${stream}</h2>
         <${Jobs} stream=${stream} jobs=${jobs} />
         ${next != null &&
         html`<p class="rest">
-          These are the first ${count(jobs.length)}; there are more.
+          Showing the first ${count(jobs.length)}.
           ${limit < MOST
             ? html`<button type="button" onClick=${() => setLimit(10 * limit)}>Show more</button>`
-            : html`All of them: <code>cute group show ${group}</code>`}
+            : html`To list all: <code>cute group show ${group}</code>`}
         </p>`}`}
   <//>`;
 }
 
 const Jobs = ({ stream, jobs }) =>
   html`<${Table}
-    label="Under way"
+    label="Jobs in progress"
     columns=${[["Record", "number"], ["State"], ["Worker"], ["Since"], ["Attempts", "number"]]}
   >
     ${jobs.map(
@@ -56,7 +56,7 @@ const Jobs = ({ stream, jobs }) =>
 
 /** The product's own words: docs/workers.md. */
 function stateOf({ state, free_in_ms: left }) {
-  if (state === "blocked") return html`<span title="By an earlier one of its key">blocked</span>`;
+  if (state === "blocked") return html`<span title="Blocked by an earlier job with the same key">blocked</span>`;
   return left ? `${state}, ${about(left)} left` : state;
 }
 
@@ -69,13 +69,13 @@ export function Resend({ stream, record, onClose }) {
     const path = `v1/streams/${encodeURIComponent(stream)}/resend`;
     const receipt = await send("POST", path, { offset: record.offset });
     const place = `${receipt.stream}, offset ${count(receipt.first_offset)}`;
-    return receipt.duplicate ? `It was sent again before: ${place}.` : `Sent again: ${place}.`;
+    return receipt.duplicate ? `Already resent: ${place}.` : `Resent: ${place}.`;
   };
-  return html`<${Dialog} title="Send it again" verb="Send" act=${act} onClose=${onClose}>
+  return html`<${Dialog} title="Resend this record" verb="Send" act=${act} onClose=${onClose}>
     <p>
-      The record goes to the end of <a href=${link(["streams", origin])}>${origin}</a>, with its key and
-      its own headers. Every group there gets it as a new one.
+      The record is appended to <a href=${link(["streams", origin])}>${origin}</a>, with its key and
+      its original headers. Every group on that stream receives it as a new record.
     </p>
-    <p>This dead letter stays, until retention or a trim removes it.</p>
+    <p>This dead letter stays until retention or a trim removes it.</p>
   <//>`;
 }

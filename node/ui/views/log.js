@@ -49,9 +49,9 @@ function Found({ asked, isFollowing }) {
   const { records, streams, isBusy, hasSkipped, problem } = found;
   return html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
-      ${streams !== undefined && `${plural(streams, "stream")}, in the order of their commits. `}
+      ${streams !== undefined && `${plural(streams, "stream")}, in commit order. `}
       ${isFollowing && "Live: new records appear at the top. "}
-      ${hasSkipped && "Some were passed over: they come faster than anybody reads."}
+      ${hasSkipped && "Some were skipped: they arrive too fast to display."}
       ${isTime(asked.until) && (asked.jump || !records.length) && html`<${Jump} asked=${asked} />`}
     </p>
     ${records.length > 0 && html`<${Columns} isLog />`}
@@ -66,12 +66,12 @@ function Found({ asked, isFollowing }) {
     </ul>
     ${!isFollowing &&
     html`<${Outcome} found=${found}>
-      ${streams ? "None of those kept match." : `No stream matches ${asked.streams}.`}
+      ${streams ? "No retained record matches." : `No stream matches ${asked.streams}.`}
     <//>`}
     ${isFollowing &&
     !records.length &&
     !problem &&
-    html`<${Empty} title=${isBusy ? "Looking …" : "Nothing so far"}>
+    html`<${Empty} title=${isBusy ? "Searching …" : "Nothing so far"}>
       ${streams === 0 && `No stream matches ${asked.streams}.`}
     <//>`}`;
 }
@@ -79,7 +79,7 @@ function Found({ asked, isFollowing }) {
 /** Records of an earlier time may be anywhere, and in a long log the search for them takes long. */
 const Jump = ({ asked }) =>
   asked.jump
-    ? html`Records behind the first later one are left out, whatever their time.${" "}
+    ? html`Records after the first one with a later time are excluded, whatever their timestamps.${" "}
         <a href=${link(["log"], { ...asked, jump: null })}>Search them too</a>`
     : html`The search begins with the newest record.${" "}
         <a href=${link(["log"], { ...asked, jump: "1" })}>Jump to where that time was first reached</a>`;

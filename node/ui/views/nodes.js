@@ -18,16 +18,16 @@ export function ManageNode({ id, onClose }) {
   if (!node) return null;
   if (Step) return html`<${Step} key=${Step.name} node=${node} cluster=${cluster} onClose=${onClose} />`;
   const actions = [
-    [Lead, "Let it lead", node.id !== cluster.leader && node.role === "voter" && !node.drained],
-    [Drain, "Drain it", !node.drained && cluster.nodes.length > 1],
-    [Undrain, "Let it lead again", node.drained],
-    [Remove, "Remove it", cluster.nodes.length > 1],
+    [Lead, "Make leader", node.id !== cluster.leader && node.role === "voter" && !node.drained],
+    [Drain, "Drain", !node.drained && cluster.nodes.length > 1],
+    [Undrain, "Undrain", node.drained],
+    [Remove, "Remove", cluster.nodes.length > 1],
   ];
   return html`<${Dialog} title=${id} onClose=${onClose}>
     <dl class="facts">
-      <dt>For clients</dt>
+      <dt>Client address</dt>
       <dd>${node.http ? html`<a href="${node.http}/">${node.http}</a>` : NOTHING}</dd>
-      <dt>For nodes</dt>
+      <dt>Raft address</dt>
       <dd>${node.raft}</dd>
       <dt>Started</dt>
       <dd>${node.uptime_ms == null ? NOTHING : ago(Date.now() - node.uptime_ms)}</dd>
@@ -46,11 +46,11 @@ export function ManageNode({ id, onClose }) {
 function Lead({ node, cluster, onClose }) {
   const act = async () => {
     await send("POST", "v1/cluster/leader", { node: node.id });
-    return `${node.id} leads.`;
+    return `${node.id} is the leader.`;
   };
-  return html`<${Dialog} title="Let ${node.id} lead" verb="Let it lead" act=${act} onClose=${onClose}>
+  return html`<${Dialog} title="Make ${node.id} the leader" verb="Make leader" act=${act} onClose=${onClose}>
     <p>
-      ${cluster.leader ?? "The leader"} hands over to ${node.id}. Appends wait for a moment meanwhile;
+      ${cluster.leader ?? "The leader"} transfers leadership to ${node.id}. Appends pause briefly;
       none is lost or refused.
     </p>
   <//>`;
@@ -59,14 +59,14 @@ function Lead({ node, cluster, onClose }) {
 function Drain({ node, cluster, onClose }) {
   const act = async () => {
     await send("PUT", `${memberPath(node.id)}/drain`);
-    return `${node.id} leaves leading to others.`;
+    return `${node.id} is drained.`;
   };
   return html`<${Dialog} title="Drain ${node.id}" verb="Drain" act=${act} onClose=${onClose}>
     <p>
       ${node.id === cluster.leader
-        ? `${node.id} hands over leadership, and gets none`
-        : `${node.id} gets no leadership`}
-      ${" "}until you take this back, also after restarts. It keeps its copy, and serves reads.
+        ? `${node.id} transfers leadership, and will not become the leader`
+        : `${node.id} will not become the leader`}
+      ${" "}until you undrain it, even after a restart. It keeps its replica and serves reads.
     </p>
     <p>If you stop it afterwards: ${without(node.id, cluster, { isRemoved: false })}</p>
   <//>`;
@@ -75,10 +75,10 @@ function Drain({ node, cluster, onClose }) {
 function Undrain({ node, onClose }) {
   const act = async () => {
     await send("DELETE", `${memberPath(node.id)}/drain`);
-    return `${node.id} may lead again.`;
+    return `${node.id} can become the leader again.`;
   };
-  return html`<${Dialog} title="End draining ${node.id}" verb="Let it lead again" act=${act} onClose=${onClose}>
-    <p>${node.id} may lead again. Nothing moves now.</p>
+  return html`<${Dialog} title="Undrain ${node.id}" verb="Undrain" act=${act} onClose=${onClose}>
+    <p>${node.id} can become the leader again. The current leader does not change.</p>
   <//>`;
 }
 
@@ -89,13 +89,13 @@ function Remove({ node, cluster, onClose }) {
   };
   return html`<${Dialog} title="Remove ${node.id}" verb="Remove" isDanger act=${act} onClose=${onClose}>
     <p>
-      ${node.id} leaves the cluster for good. ${without(node.id, cluster, { isRemoved: true })}
-      ${node.id === cluster.leader && " Another node leads from then on."}
+      ${node.id} leaves the cluster permanently. ${without(node.id, cluster, { isRemoved: true })}
+      ${node.id === cluster.leader && " Another node becomes the leader."}
     </p>
     <p>
       ${isHeard(node, cluster)
-        ? "Its process goes on and serves nothing: stop it afterwards. Its data stay on its disk."
-        : "It has not been heard: should it come back, it is refused."}
+        ? "Its process keeps running but serves no requests: stop it afterwards. Its data stays on its disk."
+        : "It is unreachable. If it comes back, it will be refused."}
     </p>
   <//>`;
 }
@@ -110,7 +110,7 @@ export function AddNode({ onClose }) {
   const act = async () => {
     const path = `v1/cluster/members?timeout_ms=${PATIENCE_MS}`;
     await send("POST", path, { id, raft, role: chosen });
-    return `${id} takes part.`;
+    return `${id} joined the cluster.`;
   };
   const known = nodes.map((node) => `${node.id}=${node.raft}`).join(",");
   return html`<${Dialog}
@@ -123,19 +123,19 @@ export function AddNode({ onClose }) {
     <${Field} label="Name">
       <input required value=${id} onInput=${(event) => setId(event.target.value)} />
     <//>
-    <${Field} label="Its address for nodes" hint="Host and port, as in 10.0.0.4:9101">
+    <${Field} label="Raft address" hint="Host and port, as in 10.0.0.4:9101">
       <input required value=${raft} onInput=${(event) => setRaft(event.target.value)} />
     <//>
     <${Field} label="Role">
       <select value=${role} onChange=${(event) => setRole(event.target.value)}>
-        <option value="voter">Voter: counts for what is acknowledged, and may lead</option>
-        <option value="learner">Learner: has a copy and serves reads</option>
+        <option value="voter">Voter: counts towards the quorum, and can become the leader</option>
+        <option value="learner">Learner: holds a replica and serves reads</option>
       </select>
     <//>
     <p>
-      It fetches a copy of everything first. Then ${plural(voters, "node")} vote, and
-      ${" "}${word(Math.ceil(voters / 2) - 1)} may fail.
-      ${voters % 2 === 0 && " An even number bears no more failures than one node less."}
+      It first copies all data. Then ${plural(voters, "node")} vote, and
+      ${" "}${voters > 2 ? word(Math.ceil(voters / 2) - 1) : "none"} can fail without an outage.
+      ${voters % 2 === 0 && " An even number of voters tolerates no more failures than one voter fewer."}
     </p>
     <p>Start it before you add it:</p>
     <pre class="code">

@@ -26,7 +26,7 @@ export function Overview() {
           <${Busiest} />
         </section>
         <section>
-          <h2>Last events <a href="#/events">All events</a></h2>
+          <h2>Recent events <a href="#/events">All events</a></h2>
           ${members.size > 0 && html`<${Lines} lines=${merged(members).slice(0, 7)} />`}
         </section>
       </div>`}`;
@@ -65,15 +65,15 @@ function Charts({ cluster, members }) {
       lines=${[{ label: "appended", colour: "ink", samples: whole, value: (s) => s.records_per_s }]}
     />
     <${Chart}
-      title="Append, until acknowledged"
+      title="Append latency"
       format=${ms}
       lines=${[
-        { label: "half", colour: "ink-3", samples: all, value: (s) => s.append_p50_ms },
-        { label: "99 %", colour: "ink", samples: all, value: (s) => s.append_p99_ms },
+        { label: "median", colour: "ink-3", samples: all, value: (s) => s.append_p50_ms },
+        { label: "p99", colour: "ink", samples: all, value: (s) => s.append_p99_ms },
       ]}
     />
     <${Chart}
-      title="Disk write with fsync, 99 %"
+      title="Disk write with fsync, p99"
       format=${ms}
       lines=${cluster.nodes.map((node, place) => ({
         label: node.id,

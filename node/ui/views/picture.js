@@ -23,7 +23,7 @@ export function Picture({ cluster, members, isOld }) {
     <div class="leading">
       ${leader
         ? html`<${Node} node=${leader} isLeader term=${cluster.term} onOpen=${open(leader)} />`
-        : html`<div class="node nobody"><strong>Nobody leads</strong>term ${cluster.term}</div>`}
+        : html`<div class="node nobody"><strong>No leader</strong>term ${cluster.term}</div>`}
     </div>
     <ul class="following">
       ${nodes
@@ -69,8 +69,8 @@ function Node({ node, isLeader, term, onOpen }) {
       <${Fact} name="Clock" alarm=${isClockWrong(node)}>
         ${signed(node.clock_offset_ms)}
       <//>
-      <${Fact} name="Fsync">${ms(node.fsync_p99_ms)}<//>
-      <${Fact} name="Up">${node.uptime_ms == null ? NOTHING : about(node.uptime_ms)}<//>
+      <${Fact} name="Fsync p99">${ms(node.fsync_p99_ms)}<//>
+      <${Fact} name="Uptime">${node.uptime_ms == null ? NOTHING : about(node.uptime_ms)}<//>
       <${Fact} name="Version">${node.version ?? NOTHING}<//>
     </dl>
   </article>`;
@@ -83,7 +83,7 @@ const Fact = ({ name, alarm, children }) =>
   </div>`;
 
 function roleOf(node, isLeader) {
-  if (!node.isHeard) return html`<${Dot} level="bad" />Not heard`;
+  if (!node.isHeard) return html`<${Dot} level="bad" />Unreachable`;
   if (node.isFenced) return html`<${Dot} level="bad" />Fenced`;
   if (isLeader) return html`<${Dot} level="good" />Leader`;
   return html`<${Dot} level="good" />${node.role === "learner" ? "Learner" : "Follower"}

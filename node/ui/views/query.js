@@ -72,4 +72,4 @@ export function timeOf(typed) {
   return new Date(`${day ?? today}T${clock ?? "00:00"}`).getTime() || typed;
 }
 
-const unclear = (detail) => new Problem({ title: "This query is not understood", detail });
+const unclear = (detail) => new Problem({ title: "Invalid query", detail });

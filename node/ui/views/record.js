@@ -25,7 +25,7 @@ export function Row({ stream, record, isOpen }) {
       ${record.stream && html`<span class="data">${record.stream}</span>`}
       <${Time} at=${record.timestamp} ms />
       <span class="data key">${key ?? html`<i>${NOTHING}</i>`}</span>
-      <span class="data">${value ?? html`<i>deletes its key</i>`}</span>
+      <span class="data">${value ?? html`<i>tombstone</i>`}</span>
     </summary>
     ${isUnfolded && html`<${Whole} stream=${stream} record=${record} />`}
   </details></li>`;
@@ -34,7 +34,7 @@ export function Row({ stream, record, isOpen }) {
 /** The beginning of a key or value in one line; null if there is none. */
 function line(record, name) {
   const binary = record[`${name}_b64`];
-  if (binary !== undefined) return html`<i>${size(bytesOf(binary).length)} of bytes</i>`;
+  if (binary !== undefined) return html`<i>${size(bytesOf(binary).length)} of binary data</i>`;
   return record[name]?.slice(0, LINE_CHARS).replace(/\s+/g, " ") ?? null;
 }
 
@@ -67,9 +67,9 @@ function Whole({ stream, record }) {
     <${Content} text=${record.value} binary=${record.value_b64} />
     <p class="does">
       ${originOf(record) !== undefined &&
-      html`<button type="button" onClick=${() => setIsSending(true)}>Send it again</button>`}
+      html`<button type="button" onClick=${() => setIsSending(true)}>Resend</button>`}
       ${record.value != null && html`<${Copy} text=${record.value} label="Copy the value" />`}
-      <${Copy} text=${new URL(address, document.baseURI).href} label="Copy a link to it" />
+      <${Copy} text=${new URL(address, document.baseURI).href} label="Copy the link" />
     </p>
     ${isSending &&
     html`<${Resend} stream=${stream} record=${record} onClose=${() => setIsSending(false)} />`}

@@ -95,8 +95,8 @@ function Pages({ stream, asked, opened }) {
 
 const noneIn = ({ name, all }) =>
   all.length > 1
-    ? `None of those kept in ${name} match. The other partitions, which are linked above, were not looked at.`
-    : "None of those kept match.";
+    ? `No retained record in ${name} matches. The other partitions, linked above, were not searched.`
+    : "No retained record matches.";
 
 /** An index has the number 4711 and the text "4711" in different places. */
 function Meant({ stream, asked: { q, index, type } }) {
@@ -105,8 +105,8 @@ function Meant({ stream, asked: { q, index, type } }) {
   const [meant, other] = type === "text" ? ["text", value] : [value, "text"];
   const query = { by: "index", q, index, type: other === "text" ? "text" : null };
   return html`<p class="hint">
-    Looked for the ${meant} ${q}.${" "}
-    <a href=${link(["streams", stream.name], query)}>Look for the ${other} ${q}</a>
+    Searched for the ${meant} ${q}.${" "}
+    <a href=${link(["streams", stream.name], query)}>Search for the ${other} ${q}</a>
   </p>`;
 }
 
@@ -118,7 +118,7 @@ function Tail({ stream }) {
   return html`<${Failure} problem=${problem} />
     <p class="hint" role="status">
       ${skipped
-        ? `Live. ${count(skipped)} records were passed over: they come faster than anybody reads.`
+        ? `Live. ${count(skipped)} records were skipped: they arrive too fast to display.`
         : "Live: new records appear at the top."}
     </p>
     <${List} stream=${stream} records=${records} />`;

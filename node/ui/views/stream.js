@@ -46,13 +46,13 @@ function Whole({ stream, offset, query }) {
     <dl class="strip">
       <${Fact} name="Records">${count(stream.count)}<//>
       <${Fact} name="Size">${size(stream.bytes)}<//>
-      <${Fact} name="Grows"><${Growth} perSecond=${stream.perSecond} /><//>
+      <${Fact} name="Growth"><${Growth} perSecond=${stream.perSecond} /><//>
       <${Fact} name="Newest"><${Ago} at=${stream.last_timestamp} /><//>
       <${Fact} name="Next offset">${count(stream.high_watermark)}<//>
-      <${Fact} name="Keeps">${kept(stream.config)}<//>
+      <${Fact} name="Retention">${kept(stream.config)}<//>
     </dl>
     ${stream.all.length > 1 && html`<${OneOfSeveral} stream=${stream} query=${query} />`}
-    <nav class="tabs" aria-label="Of this stream">
+    <nav class="tabs" aria-label="Stream views">
       ${Object.entries(TABS).map(
         ([key, text]) =>
           html`<a
@@ -72,8 +72,8 @@ function OneOfSeveral({ stream, query }) {
   const records = stream.all.reduce((sum, each) => sum + each.count, 0);
   const near = stream.all.filter((_, at) => at !== number && Math.abs(at - number) <= NEAR);
   return html`<p role="note">
-    This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} together.
-    Each is shown by itself:${" "}
+    This is partition ${number} of ${count(stream.all.length)}, which have ${plural(records, "record")} in total.
+    Each is shown separately:${" "}
     ${near.map((each) => html`<a class="data" href=${link(["streams", each.name], query)}>${each.name}</a> `)}
     ${near.length < stream.all.length - 1 && html`<a href="#/streams">and others</a>`}
   </p>`;
@@ -96,7 +96,7 @@ function Groups({ stream }) {
       );
       if (found.length) return html`<${Positions} positions=${found} />`;
       return html`<${Empty} title="No group reads this stream">
-        A group remembers how far its readers have come. One begins with its first commit or lease.
+        A group tracks its consumers' offset. It is created by its first commit or lease.
       <//>`;
     }}
   <//>`;
@@ -125,7 +125,7 @@ function Indexes({ stream }) {
               action=${drop}
             />`
           : html`<${Empty} title="No index on this stream">
-              An index finds records by key, by a header, or by a place in their value.
+              An index finds records by key, by a header, or by a field in their value.
             <//>`}
     <//>
     <p><button type="button" onClick=${create}>Create an index</button></p>

@@ -22,7 +22,7 @@ export function CreateStream({ onClose }) {
     if (bytes) config["retention.bytes"] = bytes;
     await send("PUT", pathOf(name), { config });
     go(["streams", name]);
-    return `${name} is there.`;
+    return `${name} was created.`;
   };
   return html`<${Dialog}
     title="Create a stream"
@@ -39,15 +39,15 @@ export function CreateStream({ onClose }) {
         onInput=${(event) => setName(event.target.value)}
       />
     <//>
-    <${Field} label="What goes">
+    <${Field} label="Cleanup policy">
       <select value=${policy} onChange=${(event) => setPolicy(event.target.value)}>
-        <option value="delete">The oldest records, beyond the limits below</option>
-        <option value="compact">Records that a newer one of their key replaces</option>
+        <option value="delete">Delete the oldest records beyond the limits below</option>
+        <option value="compact">Compact: keep the newest record per key</option>
         <option value="compact,delete">Both</option>
       </select>
     <//>
     <div class="pair">
-      <${Field} label="Keep for" hint="7d, 12h; empty: for ever">
+      <${Field} label="Keep for" hint="7d, 12h; empty: forever">
         <input value=${age} onInput=${(event) => setAge(event.target.value)} />
       <//>
       <${Field} label="Keep at most" hint="10GiB; empty: everything">
@@ -96,9 +96,9 @@ export function AlterStream({ stream: { all }, onClose }) {
           )}
         </ul>`
       : html`<p>Sizes and times as in 64MiB, 7d; -1 is no limit.</p>`}
-    ${all.length > 1 && html`<p>This is for all ${count(all.length)} partitions.</p>`}
+    ${all.length > 1 && html`<p>This applies to all ${count(all.length)} partitions.</p>`}
     ${changes.some(([name]) => name.startsWith("retention.")) &&
-    html`<p>Records beyond the new limits go within seconds, and cannot be brought back.</p>`}
+    html`<p>Records beyond the new limits are deleted within seconds, and cannot be recovered.</p>`}
   <//>`;
 }
 
@@ -109,7 +109,7 @@ export function TrimStream({ stream, onClose }) {
   const isInside = before !== "" && to > start && to <= end;
   const act = async () => {
     await send("POST", `${pathOf(stream.name)}/trim`, { before: to });
-    return `${stream.name} begins at ${count(to)} now.`;
+    return `${stream.name} now starts at offset ${count(to)}.`;
   };
   return html`<${Dialog}
     title="Trim ${stream.name}"
@@ -153,7 +153,7 @@ export function DeleteStream({ stream: { all }, onClose }) {
   >
     <${Loss} parts=${all.map((each) => ({ ...each, to: each.high_watermark }))} isWhole />
     ${!isEmpty &&
-    html`<${Field} label="Type its name to go on">
+    html`<${Field} label="Type its name to confirm">
       <input autocomplete="off" value=${typed} onInput=${(event) => setTyped(event.target.value)} />
     <//>`}
   <//>`;
@@ -185,16 +185,16 @@ function Loss({ parts, isWhole }) {
   const behind = data.readers.filter((each) => each.unread > 0);
   return html`<ul class="changes">
     <li>
-      ${capital(plural(gone, "record"))} ${gone === 1 ? "goes" : "go"}${" "}
+      ${capital(plural(gone, "record"))} will be deleted${" "}
       ${parts.length > 1 && `with all ${count(parts.length)} partitions `}
       ${isWhole && `(${size(sum((each) => each.bytes))})`}
       ${data.oldest && `, written from ${time(data.oldest)} to ${time(data.newest)}`}.
-      ${!isWhole && ` ${capital(plural(left, "record"))} ${left === 1 ? "stays" : "stay"}.`}
+      ${!isWhole && ` ${capital(plural(left, "record"))} ${left === 1 ? "remains" : "remain"}.`}
     </li>
     ${behind.map(
-      (each) => html`<li><b>${each.name} has not read ${plural(each.unread, "record")} of them.</b></li>`,
+      (each) => html`<li><b>${each.name} has not read ${count(each.unread)} of them.</b></li>`,
     )}
-    ${isWhole && names.length > 0 && html`<li>Where ${list(names)} had come is forgotten.</li>`}
+    ${isWhole && names.length > 0 && html`<li>The committed offsets of ${list(names)} will be deleted.</li>`}
     <li>This cannot be undone.</li>
   </ul>`;
 }

@@ -43,10 +43,10 @@ const Rows = ({ streams }) =>
       ["Name"],
       ["Records", "number"],
       ["Size", "number"],
-      ["Grows", "number"],
+      ["Growth", "number"],
       ["", "wide"],
       ["Newest record", "wide"],
-      ["Keeps", "wide"],
+      ["Retention", "wide"],
     ]}
   >
     ${streams.map(
@@ -77,7 +77,7 @@ export function Busiest() {
       const busiest = all.sort(byGrowth).slice(0, 7);
       return html`<${Table}
         label="Busiest streams"
-        columns=${[["Name"], ["Records", "number"], ["Size", "number"], ["Grows", "number"]]}
+        columns=${[["Name"], ["Records", "number"], ["Size", "number"], ["Growth", "number"]]}
       >
         ${busiest.map(
           (stream) => html`<tr key=${stream.id}>

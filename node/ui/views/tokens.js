@@ -9,7 +9,7 @@ import { html, useState } from "../vendor/preact.js";
 const ROLES = {
   read: "reads, searches and follows",
   write: "also appends, commits and creates streams",
-  admin: "may do everything",
+  admin: "has all permissions",
 };
 const DAY_MS = 86_400_000;
 const LIVES = { 30: "30 days", 90: "90 days", 365: "a year", "": "until it is revoked" };
@@ -33,8 +33,8 @@ export function Tokens() {
               ${(found) => html`<${Rows} tokens=${found} revoke=${revoke} />`}
             <//>`
           : html`<${Empty} title="No tokens yet">
-              A token lets a program or a person do some things and not others. Nodes ask for one when
-              they have a root token.
+              A token grants a program or a person specific permissions. Nodes require one when they
+              have a root token.
             <//>`}
     <//>
     ${dialog}`;
@@ -43,7 +43,7 @@ export function Tokens() {
 const Rows = ({ tokens, revoke }) =>
   html`<${Table}
     label="Tokens"
-    columns=${[["Name"], ["Role"], ["Streams"], ["Groups", "wide"], ["Ends", "wide"], [""]]}
+    columns=${[["Name"], ["Role"], ["Streams"], ["Groups", "wide"], ["Expires", "wide"], [""]]}
   >
     ${tokens.map(
       (token) => html`<tr key=${token.name}>
@@ -65,7 +65,7 @@ function Create({ onClose }) {
   const set = (field) => (event) => setGiven({ ...given, [field]: event.target.value });
   if (secret !== null) {
     return html`<${Dialog} key="made" title="The token ${given.name}" onClose=${onClose}>
-      <p>Keep it now: it is not shown again, and no node knows it.</p>
+      <p>Save it now: it is not shown again, and no node stores it.</p>
       <pre class="code">${secret}</pre>
       <div><${Copy} text=${secret} label="Copy the token" /></div>
     <//>`;
@@ -99,14 +99,14 @@ function Create({ onClose }) {
     <//>
     ${given.role !== "admin" &&
     html`<div class="pair">
-      <${Field} label="Streams" hint="Names; * stands for any part">
+      <${Field} label="Streams" hint="Names; * is a wildcard">
         <input required value=${given.streams} onInput=${set("streams")} />
       <//>
       <${Field} label="Groups">
         <input value=${given.groups} onInput=${set("groups")} />
       <//>
     </div>`}
-    <${Field} label="Good for">
+    <${Field} label="Valid for">
       <select value=${given.days} onChange=${set("days")}>
         ${Object.entries(LIVES).map(([days, text]) => html`<option value=${days}>${text}</option>`)}
       </select>
@@ -127,8 +127,8 @@ function Revoke({ token, onClose }) {
     onClose=${onClose}
   >
     <p>
-      Whoever uses it is refused from now on, also on connections that are open. It cannot be brought
-      back; a new one of this name has another secret.
+      Requests with this token will be refused, including on open connections. This cannot be undone;
+      a new token with the same name has a different secret.
     </p>
   <//>`;
 }

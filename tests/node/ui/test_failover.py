@@ -52,7 +52,7 @@ async def test_a_lost_leaders_successor_is_shown_at_once(
 
         await tab.get_by_text(f"{leader} is down; the cluster works").wait_for()
         if came_from == "the leader":
-            await tab.get_by_text("does not answer. It goes on with").wait_for()
+            await tab.get_by_text("does not respond. Now using").wait_for()
         await load.goes_on()
 
         await tab.get_by_role("link", name="All events").click()

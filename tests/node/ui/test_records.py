@@ -116,7 +116,7 @@ async def test_a_tab_that_nobody_sees_asks_for_next_to_nothing(
 ) -> None:
     await shared_cluster.leader()
     tab = await visit(shared_cluster.url("n1"))
-    await tab.get_by_text("All three nodes are healthy; one may fail.").wait_for()
+    await tab.get_by_text("All three nodes are healthy; one can fail without an outage.").wait_for()
     await tab.evaluate(
         "Object.defineProperty(document, 'hidden', { value: true });"
         "document.dispatchEvent(new Event('visibilitychange'))"
@@ -158,7 +158,7 @@ async def test_the_log_ends_at_a_time_by_the_records_own(shared_cluster: Process
         await log.produce("timed", "today")
         await log.produce("timed", "imported", timestamp="2025-01-31T12:00:00Z")
     tab = await visit(f"{shared_cluster.url('n1')}/#/log?streams=timed&until=2025-02-02")
-    await tab.get_by_text("in the order of their commits").wait_for()
+    await tab.get_by_text("in commit order").wait_for()
     assert ["imported" in each for each in await tab.locator("summary").all_inner_texts()] == [True]
 
 
@@ -171,7 +171,7 @@ async def test_a_search_says_how_far_it_has_come(shared_cluster: ProcessCluster,
             await log.produce("far", "other")
         await log.lease("far", "far", member="somebody", ttl_ms=600_000)
     tab = await visit(f"{shared_cluster.url('n1')}/#/groups/far")
-    await tab.get_by_text("somebody for ").wait_for()
+    await tab.get_by_text("somebody expires in ").wait_for()
     may_answer = asyncio.Event()
 
     async def entry_by_entry(route) -> None:
@@ -180,16 +180,16 @@ async def test_a_search_says_how_far_it_has_come(shared_cluster: ProcessCluster,
 
     await tab.route(re.compile(r"/v1/log\?"), entry_by_entry)
     await tab.goto(f"{shared_cluster.url('n1')}/#/log?streams=far&key=k")
-    await tab.get_by_text("Looking …").wait_for()
+    await tab.get_by_text("Searching …").wait_for()
     may_answer.set()
     await tab.get_by_text("The search has paused").wait_for()
-    assert "None of those kept" not in await tab.inner_text("main")
-    await tab.get_by_role("button", name="Look further").click()
-    await tab.get_by_text("1 record, and no more.").wait_for()
+    assert "No retained record" not in await tab.inner_text("main")
+    await tab.get_by_role("button", name="Continue searching").click()
+    await tab.get_by_text("1 record in total.").wait_for()
     assert (await tab.inner_text(".columns")).split() == ["Index", "Stream", "Time", "Key", "Value"]
     await tab.goto(f"{shared_cluster.url('n1')}/#/streams/far?by=key&q=k")
     await tab.locator(".columns", has_text="Offset").wait_for()
-    await tab.get_by_text("1 record, and no more.").wait_for()
+    await tab.get_by_text("1 record in total.").wait_for()
 
 
 async def test_a_timestamp_beyond_any_date_is_shown_as_a_number(

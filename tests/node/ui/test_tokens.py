@@ -32,7 +32,7 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
 
 async def test_the_page_asks_for_a_token_and_makes_others(cluster: ProcessCluster, visit) -> None:
     tab = await visit(cluster.url("n1"))
-    for token, answer in (("wrong", "is not known"), (ROOT, "All three nodes are healthy")):
+    for token, answer in (("wrong", "is unknown"), (ROOT, "All three nodes are healthy")):
         await tab.get_by_role("textbox", name="Token").fill(token)
         await tab.get_by_role("button", name="Sign in").click()
         await tab.get_by_text(answer).wait_for()
@@ -57,7 +57,7 @@ async def test_the_page_asks_for_a_token_and_makes_others(cluster: ProcessCluste
 
     await tab.get_by_role("button", name="Revoke").click()
     await dialog.get_by_role("button", name="Revoke").click()
-    await other.get_by_text("This cluster asks for a token").wait_for()
+    await other.get_by_text("This cluster requires a token").wait_for()
 
 
 async def test_a_fenced_node_says_so_and_asks_for_the_root_token(tmp_path: Path, visit) -> None:

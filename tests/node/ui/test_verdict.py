@@ -57,23 +57,25 @@ async def say(alone: ProcessCluster, visit) -> Any:
 
 
 async def test_a_verdict_says_what_may_fail_and_what_is_wrong(say) -> None:
-    assert await say(1) == ["The only node is healthy; if it fails, the log stands still."]
-    assert await say(2) == ["Both nodes are healthy; none of them may fail."]
-    assert await say(3) == ["All three nodes are healthy; one may fail."]
-    assert await say(5) == ["All five nodes are healthy; two may fail."]
+    assert await say(1) == ["The only node is healthy; if it fails, the log is unavailable."]
+    assert await say(2) == ["Both nodes are healthy; any failure causes an outage."]
+    assert await say(3) == ["All three nodes are healthy; one can fail without an outage."]
+    assert await say(5) == ["All five nodes are healthy; two can fail without an outage."]
     silent = {"connected": False, "last_seen_ms": 61_000}
     assert await say(3, silent) == [
-        "n3 is down; the cluster works, no other node may fail.",
-        "n3 has not been heard for 1 minute.",
+        "n3 is down; the cluster works, and cannot tolerate another failure.",
+        "No contact with n3 for 1 minute.",
     ]
-    assert (await say(5, silent))[0] == "n5 is down; the cluster works, one more may fail."
+    assert (await say(5, silent))[
+        0
+    ] == "n5 is down; the cluster works, and can tolerate one more failure."
     filling = {"disk_free_bytes": 2 << 30, "disk_full_in_ms": 7_300_000}
     assert await say(3, filling) == [
-        "The cluster works, and wants attention.",
-        "The disk of n3 has 2 GiB left, and is full in 2 hours.",
+        "The cluster works, but needs attention.",
+        "The disk of n3 has 2 GiB left, and will be full in 2 hours.",
     ]
     assert await say(3, {"disk_free_bytes": 2 << 20, "disk_is_short": True}, leader="n3") == [
-        "Appends are refused for want of room; reads go on.",
+        "Low disk space: appends are refused; reads still work.",
         "The disk of n3 has 2 MiB left.",
     ]
     assert (await say(3, {"clock_offset_ms": -5_000}))[1] == (
@@ -81,8 +83,8 @@ async def test_a_verdict_says_what_may_fail_and_what_is_wrong(say) -> None:
     )
     assert (await say(3, {"version": "1.3"}))[1] == "Versions differ: 1.2 and 1.3."
     assert await say(3, leader=None, waits_for={"n2": "does not answer"}) == [
-        "Nobody leads: appends wait, reads go on.",
-        "Needed and missing: n2 does not answer. Start it again.",
+        "No leader: appends wait; reads still work.",
+        "Required nodes are missing: n2 does not answer. Start it again.",
     ]
     limits = [{"detail": "850 of 1,000 tokens: revoke some: `cute token revoke NAME`"}]
     assert (await say(3, limits=limits))[1] == "850 of 1,000 tokens."
@@ -115,19 +117,19 @@ async def test_what_nodes_repeat_is_one_event(say) -> None:
 async def test_a_verdict_names_a_fence_and_another_cluster(say) -> None:
     assert await say(3, leader=None, cluster_id="old", fenced_by="new") == [
         "n1 is fenced: another cluster has replaced this one.",
-        "It belongs to old, and serves nothing. Clients belong to new now.",
+        "It belongs to old, and serves no requests. Clients should use new.",
     ]
     assert await say(3, other_clusters={"n4": "old"}) == [
-        "The cluster works, and wants attention.",
+        "The cluster works, but needs attention.",
         "n4 runs as a node of another cluster.",
     ]
 
 
 async def test_a_verdict_knows_that_a_learner_has_no_vote(say) -> None:
     assert await say(2, {"role": "learner", "connected": False}) == [
-        "The cluster works, and wants attention.",
-        "n2 has not been heard.",
+        "The cluster works, but needs attention.",
+        "No contact with n2.",
     ]
     voter = {"id": "n1", "role": "voter", "connected": False}
     nodes = [voter, {"id": "n2", "role": "learner"}]
-    assert "No voter is heard." in await say(2, node="n2", leader=None, nodes=nodes)
+    assert "No voter is reachable." in await say(2, node="n2", leader=None, nodes=nodes)

@@ -82,7 +82,7 @@ async def test_every_view_shows_every_kind_of_stream(url: str, visit) -> None:
 
 async def test_a_long_list_says_that_there_is_more(url: str, visit) -> None:
     tab = await signed_in(visit, f"{url}/#/groups")
-    await tab.get_by_text(f"These are 100 of {GROUPS + 2}.").wait_for()
+    await tab.get_by_text(f"Showing 100 of {GROUPS + 2}.").wait_for()
     assert await tab.locator("tbody tr").count() == 100
     await tab.get_by_role("button", name=f"Show {GROUPS - 98} more").click()
     await tab.locator("tbody tr").nth(GROUPS + 1).wait_for()
@@ -97,8 +97,8 @@ async def test_what_workers_gave_up_is_sent_again(url: str, visit) -> None:
     job = tab.get_by_role("row", name="worker-1").first
     assert await job.get_by_role("link").inner_text() == "2"
     await tab.goto(f"{url}/#/streams/jobs.dead/1")
-    for said in ("Sent again: jobs, offset 8.", "It was sent again before: jobs, offset 8."):
-        await tab.get_by_role("button", name="Send it again").click()
+    for said in ("Resent: jobs, offset 8.", "Already resent: jobs, offset 8."):
+        await tab.get_by_role("button", name="Resend").click()
         dialog = tab.get_by_role("dialog")
         await dialog.get_by_text("This dead letter stays").wait_for()
         await dialog.get_by_role("button", name="Send").click()
@@ -115,7 +115,7 @@ async def test_who_may_see_little_hears_what_is_missing(node: tuple[str, str], v
         ("events", "Only admins see"),
         ("streams/indexed", "There is no such stream"),
         ("streams/jobs/0", "mail 0"),
-        ("groups/mailers", "Under way in jobs"),
+        ("groups/mailers", "In progress in jobs"),
     ):
         await tab.evaluate("(place) => location.assign(place)", f"#/{place}")
         await tab.get_by_text(said).first.wait_for()
