@@ -1,5 +1,5 @@
-"""docs/openapi.json: the HTTP API as OpenAPI 3.1, made from the table of routes and from the types
-that requests are checked by and answers are made of.
+"""docs/openapi.json: the HTTP API as OpenAPI 3.1, generated from the route table and the request
+and response types.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ _PLAIN: Final[dict[object, Json]] = {
     dict: {JSON: {"schema": {"type": "object"}}},
     bytes: {"application/octet-stream": {"schema": {"type": "string"}}},
 }
-"""The content of answers that are plain Python types, by type."""
+"""The content of responses that are plain Python types, by type."""
 
 
 def document() -> Json:
@@ -60,7 +60,7 @@ def document() -> Json:
     tags: dict[str, str] = {}
     for route in ROUTES:
         module = sys.modules[route.handler.__module__]
-        if route.handler == get_metrics:  # its own module is imported when somebody asks
+        if route.handler == get_metrics:  # its own module is imported lazily
             module = health
         tag = module.__name__.rpartition(".")[2]
         tags[tag] = paragraphs(module)[0]
@@ -111,7 +111,7 @@ def _operation(route: Route, tag: str) -> Json:
     return operation
 
 
-# ---- what goes in
+# ---- requests
 
 
 def _parameters(route: Route) -> Iterator[Json]:
@@ -150,7 +150,7 @@ def _request_headers(route: Route) -> Iterator[str]:
     yield "Cute-Request-Id"
 
 
-# ---- what comes out
+# ---- responses
 
 
 def _responses(route: Route) -> Json:
@@ -200,7 +200,7 @@ def _headers(names: Iterable[str]) -> Json:
 
 
 def codes_of(route: Route) -> list[str]:
-    """Return the codes of all problems that may be the answer, in the table's order."""
+    """Return the codes of all errors that the route may return, in the table's order."""
     codes = {"throttled", "forbidden", *CODES.get(route.handler.__name__, ())}
     if route.query is not None:
         codes |= {
@@ -230,28 +230,28 @@ def codes_of(route: Route) -> list[str]:
 
 
 class Problem(Facts, kw_only=True):
-    """The answer to a request that failed (RFC 9457), with the facts of the case."""
+    """An error response (RFC 9457)."""
 
     type: str
     """`urn:cute-logger:problem:` and the code."""
     title: str
-    """The code in words."""
+    """A short description of the code."""
     status: int
-    """The answer's HTTP status."""
+    """The HTTP status code."""
     detail: str
-    """An explanation of what was wrong with this request, for people."""
+    """A human-readable explanation of this error."""
     code: str
-    """The kind of failure, for programs. Stable."""
+    """A stable, machine-readable error code."""
     retryable: bool
     """The same request may succeed later."""
     side_effect: Literal["none", "maybe"]
-    """`none`: nothing was written, and never will be. `maybe`: nobody knows."""
+    """`none`: nothing was written, and never will be. `maybe`: the outcome is unknown."""
     request_id: str
     """The request's id, as in the header `Cute-Request-Id` and in the logs."""
 
 
 def _schemas() -> Json:
-    """Return the schemas of all bodies and answers, and of what is in them."""
+    """Return the schemas of all request and response bodies, and of their nested types."""
     kinds: list[Any] = [Problem, events.Gap, events.Heartbeat, LogHeartbeat]
     for route in ROUTES:
         for kind in (route.body, route.answer):
@@ -263,7 +263,7 @@ def _schemas() -> Json:
     schemas["Problem"]["properties"]["code"]["enum"] = list(TABLE)
     schemas["StreamSettings"] = {
         "type": "object",
-        "description": "Settings of a stream. Numbers may be texts with a unit: `64MiB`, `7d`.",
+        "description": "Stream settings. Numbers may be strings with a unit: `64MiB`, `7d`.",
         "properties": {name: _setting(each) for name, each in STREAM_SETTINGS.items()},
         "additionalProperties": False,
     }
@@ -284,7 +284,7 @@ def _components(kinds: list[Any]) -> dict[str, Json]:
         for field, about in schema["properties"].items():
             text = described.get(field) or WORDS.get(field)
             if text is None:
-                raise ValueError(f"{name}.{field}: say what it is, in a text below it")
+                raise ValueError(f"{name}.{field} has no docstring")
             if field == "config":
                 about = {"$ref": "#/components/schemas/StreamSettings"}
             schema["properties"][field] = _whole(about) | {"description": text}
@@ -306,7 +306,7 @@ def _classes(info: object) -> Iterator[type]:
 
 
 def _whole(schema: Any) -> Any:
-    """Return a schema with types under their public names, integers that are long, and bytes."""
+    """Return a schema with public type names, 64-bit integers and binary fields."""
     if isinstance(schema, list):
         return [_whole(each) for each in schema]
     if not isinstance(schema, dict):
@@ -332,7 +332,7 @@ def _ref(name: str) -> Json:
 
 
 def _content(form: Form[Any]) -> Json:
-    """Return the media types of a body or an answer, each with its schema."""
+    """Return the media types of a request or response body, each with its schema."""
     content: Json = {
         JSON: {"schema": _schema(form.json)},
         MSGPACK: {"schema": _schema(form.msgpack or form.json)},
@@ -348,7 +348,7 @@ def _schema(kind: Any) -> Any:
 
 
 def _fields(query: type[Query]) -> tuple[Json, list[str]]:
-    """Return a query's parameters with their schemas, and the names of those that are needed."""
+    """Return a query's parameters with their schemas, and the names of the required ones."""
     schema = _components([query])[query.__name__]
     return schema["properties"], schema["required"]
 

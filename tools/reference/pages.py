@@ -1,4 +1,4 @@
-"""The pages of docs/reference: made from the code, so that they say what it does."""
+"""Generates the pages of docs/reference from the code."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ def node_settings() -> str:
     rows = [
         (
             f"`{name}`",
-            _code(default_text(setting)) or ("needed" if name in ("id", "data", "cluster") else ""),
+            _code(default_text(setting))
+            or ("required" if name in ("id", "data", "cluster") else ""),
             _values(setting.parse),
             setting.help,
             setting.takes.value,
@@ -41,15 +42,15 @@ def node_settings() -> str:
         for name, setting in SETTINGS.items()
     ]
     return _page(
-        "Settings of a node",
-        "Each is a key of the file that `cute node --config FILE` reads, a flag (`--key-name`)"
-        " and a variable (`CUTE_KEY_NAME`). A flag beats a variable, that beats the file. An"
-        " unknown key stops the start and names the nearest known one. [Sizes and durations]"
-        "(times.md) are bytes and milliseconds, or texts: `64MiB`, `7d`, `500ms`.",
-        "The last column says what it takes until a running node goes by another value: a"
-        " [reload](../nodes.md#changing-settings), or a restart. A period that is under"
-        " way ends as it began.",
-        _table(("key", "default", "values", "meaning", "a change takes"), rows),
+        "Node settings",
+        "Each setting is a key in the file for `cute node --config FILE`, a flag (`--key-name`)"
+        " and an environment variable (`CUTE_KEY_NAME`). Flags override variables, which"
+        " override the file. An unknown key fails startup, and the error suggests the closest"
+        " match. [Sizes and durations](times.md) are bytes and milliseconds, or have a unit:"
+        " `64MiB`, `7d`, `500ms`.",
+        "A change takes effect after a [reload](../nodes.md#changing-settings) or a restart, as"
+        " the last column says. An interval in progress keeps its old length.",
+        _table(("key", "default", "values", "meaning", "applied by"), rows),
     )
 
 
@@ -62,9 +63,10 @@ def stream_settings() -> str:
         shown = str(default).lower() if isinstance(default, bool) else str(default)
         rows.append((f"`{name}`", f"`{shown}`", _values(setting.parse), setting.help))
     return _page(
-        "Settings of a stream",
-        "Names and meanings are Kafka's where Kafka has them. [Sizes and"
-        " durations](times.md) are bytes and milliseconds, or texts: `64MiB`, `7d`, `500ms`.\n\n"
+        "Stream settings",
+        "Settings that Kafka also has use its names and meanings. [Sizes and"
+        " durations](times.md) are bytes and milliseconds, or have a unit: `64MiB`, `7d`,"
+        " `500ms`.\n\n"
         "    cute stream create orders --config retention.ms=7d\n"
         "    cute stream alter orders --config retention.bytes=10GiB",
         _table(("name", "default", "values", "meaning"), rows),
@@ -85,17 +87,17 @@ def errors() -> str:
     ]
     return _page(
         "Errors",
-        "Every failure is a problem of RFC 9457, `application/problem+json`: `type`, `title`,"
-        " `status`, `detail`, and `code`, `retryable`, `side_effect`, `request_id`. With"
-        ' `"side_effect": "none"` nothing was written and never will be; `"maybe"` comes with'
-        " `outcome_unknown` alone. Answers with 429 and 503 have `Retry-After`.\n\n"
+        "Errors are RFC 9457 problem details (`application/problem+json`), with the fields"
+        " `type`, `title`, `status`, `detail`, `code`, `retryable`, `side_effect` and"
+        ' `request_id`. `"side_effect": "none"` means that nothing was or will be written; only'
+        ' `outcome_unknown` has `"maybe"`. Responses with status 429 or 503 have'
+        " `Retry-After`.\n\n"
         "    "
         '{"code": "condition_failed", "status": 412, "actual": 2, "retryable": false,'
         ' "side_effect": "none", …}',
-        _table(("code", "status", "meaning", "facts", "retry as it is"), rows),
-        "## Facts",
-        "Fields that some problems have beside these. A refused transaction says in any case which"
-        " `part` it is about.",
+        _table(("code", "status", "meaning", "extra fields", "retryable"), rows),
+        "## Extra fields",
+        "Some errors have these fields. A refused transaction always names the `part` at fault.",
         _table(("field", "meaning"), [(f"`{name}`", text) for name, text in facts.items()]),
     )
 
@@ -114,14 +116,13 @@ def limits() -> str:
     ]
     return _page(
         "Limits",
-        "Every node keeps this in memory, so there is a limit to it. Records are limited by disks"
-        " alone.\n\n"
-        "A limit is announced before it stops anybody. From 80 % on `cute doctor`, the"
-        " page of the nodes, the leader's log and the alert `CuteLimitNear` name it, with the"
-        " stream or group that uses most. The [metrics](metrics.md) `cute_limit_used` and"
-        " `cute_limit` have all. At the limit one more is refused with `limit_reached`, which no"
-        " client repeats; Kafka's clients get `POLICY_VIOLATION`.",
-        _table(("limit", "most", "of what", "beyond it", "what to do"), rows),
+        "These limits bound the state that every node keeps in memory. Records are limited only"
+        " by disk space.\n\nAt 80% of a limit, `cute doctor`, the web UI, the leader's log and the"
+        " alert `CuteLimitNear` report it, with the stream or group that uses the most. The"
+        " [metrics](metrics.md) `cute_limit_used` and `cute_limit` cover all limits. A request"
+        " that exceeds one gets `limit_reached`, which clients do not retry; Kafka clients get"
+        " `POLICY_VIOLATION`.",
+        _table(("limit", "maximum", "counts", "at the limit", "what to do"), rows),
     )
 
 
@@ -132,19 +133,20 @@ def metrics() -> str:
     ]
     return _page(
         "Metrics",
-        "`GET /metrics` answers in Prometheus' text format, also during recovery, and says what"
-        " each means. `process_resident_memory_bytes`, `process_cpu_seconds_total`,"
-        " `process_open_fds` and their like are those of every process.",
-        _table(("metric", "kind", "labels", "meaning"), rows),
+        "`GET /metrics` returns Prometheus' text format, even during recovery. It includes the"
+        " standard process metrics, such as `process_resident_memory_bytes`,"
+        " `process_cpu_seconds_total` and `process_open_fds`. Requests on [framed"
+        " connections](http.md#framed-connections) have the `route` label `door`.",
+        _table(("metric", "type", "labels", "meaning"), rows),
     )
 
 
 def commands() -> str:
     return _page(
         "Commands",
-        "`cute COMMAND --help` shows the same. Commands exit with 0 when all is done, 1 if they"
-        " were refused or failed, 2 for wrong usage, 3 if it may have happened or not, 4 if no node"
-        " could be reached. [Times, durations and sizes](times.md) may be written in many ways.",
+        "`cute COMMAND --help` prints the same text. Exit codes: 0 for success, 1 if refused or"
+        " failed, 2 for invalid usage, 3 if the outcome is unknown, 4 if no node is reachable."
+        " See also the formats of [times, durations and sizes](times.md).",
         *_commands(cute, click.Context(cute, info_name="cute")),
     )
 
@@ -152,11 +154,10 @@ def commands() -> str:
 def python() -> str:
     return _page(
         "Python",
-        "`from cute_logger import …` has every name of this page, and [the errors](errors.md) as"
-        " exceptions: `unknown_stream` is `UnknownStream`, and so on. `AsyncClient` has the methods"
-        " of `Client`, to be awaited, and `async with`, `async for` in the place of `with`, `for`."
-        " A `Client` may be used by several threads at once. Times may be written in"
-        " [many ways](times.md).",
+        "Import the client's classes from `cute_logger`, as well as [the errors](errors.md):"
+        " `unknown_stream` is `UnknownStream`, and so on. `AsyncClient` has the same methods as"
+        " `Client`, used with `await`, `async with` and `async for`. `Client` is thread-safe."
+        " See also the [time formats](times.md).",
         *python_names.sections(),
     )
 
@@ -187,7 +188,7 @@ _KINDS: Final = {
 
 
 def declared_metrics() -> Iterator[tuple[str, str, tuple[str, ...], str]]:
-    """Yield name, kind, labels and meaning of every metric that the node's code makes."""
+    """Yield the name, type, labels and help text of every metric that the node declares."""
     for module in sorted((ROOT / "node").rglob("*.py")):
         for call in ast.walk(ast.parse(module.read_text())):
             if not isinstance(call, ast.Call) or ast.unparse(call.func) not in _KINDS:
@@ -203,7 +204,7 @@ def declared_metrics() -> Iterator[tuple[str, str, tuple[str, ...], str]]:
 
 
 def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
-    """Describe a command, then those below it."""
+    """Describe a command, then its subcommands."""
     usage = " ".join([context.command_path, *command.collect_usage_pieces(context)])
     options = [
         (_flags(each), each.help or _missing(f"{context.command_path} {each.opts[0]}"))
@@ -216,7 +217,7 @@ def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
     if options:
         yield _table(("option", "meaning"), options)
     if command.name == "node":
-        yield "The other options are the [settings of a node](node-settings.md)."
+        yield "The other options are the [node settings](node-settings.md)."
     yield from _paragraphs(command.epilog or "")
     if isinstance(command, click.Group):
         for name in command.list_commands(context):
@@ -227,7 +228,7 @@ def _commands(command: click.Command, context: click.Context) -> Iterator[str]:
 
 
 def _missing(what: str) -> str:
-    raise ValueError(f"{what} has no help: say in the code what it means")
+    raise ValueError(f"{what} has no help text")
 
 
 def _is_shown(parameter: click.Parameter) -> TypeGuard[click.Option]:
@@ -244,7 +245,7 @@ def _flags(option: click.Option) -> str:
 
 
 def _paragraphs(text: str) -> Iterator[str]:
-    """Yield a help text as Markdown; click leaves the lines behind `\\b` as they are."""
+    """Yield a help text as Markdown; click leaves the lines after `\\b` unwrapped."""
     for paragraph in re.split(r"\n\s*\n", inspect.cleandoc(text)):
         if paragraph.startswith("\b\n"):
             yield textwrap.indent(paragraph[2:], "    ")

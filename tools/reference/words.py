@@ -5,19 +5,19 @@ from __future__ import annotations
 from typing import Final
 
 ABOUT: Final = """\
-Streams are ordered logs of records, replicated to all nodes of a cluster. Every node answers every
-request; what needs the leader is passed on to it.
+Streams are ordered logs of records, replicated to all nodes of a cluster. Any node accepts any
+request, and forwards it to the leader if necessary.
 
-Bodies are JSON or msgpack, whichever `Content-Type` says, and so are answers, as `Accept` says.
-Keys and values are bytes. In JSON they are text where they are UTF-8; other bytes are base64, under
-`key_b64` and `value_b64`. Timestamps are milliseconds since the Unix epoch.
+Requests and responses are JSON or msgpack, as set by `Content-Type` and `Accept`. Keys and values
+are bytes. In JSON they are strings if they are valid UTF-8, and otherwise base64 in `key_b64` and
+`value_b64`. Timestamps are milliseconds since the Unix epoch.
 
-Unknown fields and parameters are refused, with the name of the nearest known one. Every failure is
-a problem with a stable `code`; `side_effect` says whether anything may have been written. Every
-answer has the headers `Cute-…` that are listed with the successful ones.
+Unknown fields and parameters are refused, and the error suggests the closest match. Every error
+has a stable `code`, and `side_effect` says whether anything may have been written. Errors have the
+same `Cute-…` headers as successful responses.
 
-An address has room for 8 kB. A `QUERY` is a `GET` with its parameters in the body, in the same form
-(`application/x-www-form-urlencoded`), for keys and terms that are longer.
+A URL is limited to 8 kB. For longer keys and search terms, use `QUERY` instead of `GET`, with the
+parameters in the body (`application/x-www-form-urlencoded`).
 """
 
 _APPEND: Final = (
@@ -77,33 +77,33 @@ CODES: Final = {
     "get_metrics": ("not_ready",),
     "revoke_token": ("not_found",),
 }
-"""Problem codes by handler, beside those that `codes_of` derives from the route."""
+"""Problem codes by handler, besides those that `codes_of` derives from the route."""
 
 WORDS: Final = {
     "cluster_id": "The cluster's id.",
     "commit_index": "Newest entry known to be committed.",
-    "config": "Settings of the stream, by name.",
-    "duplicate": "True if the request was done already: this is its first receipt.",
+    "config": "The stream's settings, by name.",
+    "duplicate": "True if the request is a duplicate; this is the original receipt.",
     "group": "Name of a consumer group.",
-    "headers": "Names and texts.",
+    "headers": "Header names and their string values.",
     "high_watermark": "The offset that the stream's next record gets.",
-    "id": "The stream's id. Another one of the same name has another id.",
+    "id": "The stream's id. A recreated stream gets a new id.",
     "index": "Raft index, an entry's number in the log. A read with `after` is at least as new.",
-    "key": "Text, or null: none.",
-    "key_b64": "The key in base64, if it is no text.",
+    "key": "A string, or null for no key.",
+    "key_b64": "The key in base64, if it is not valid UTF-8.",
     "lag_ms": "Time since this node last heard from the leader, in ms.",
-    "lease": "Number of the lease that it is done under.",
+    "lease": "Number of the lease under which the operation runs.",
     "log_start_offset": "Offset of the oldest record kept.",
-    "name": "Its name.",
+    "name": "The name.",
     "node": "A node's id.",
     "offset": "A record's number in its stream, from 0.",
-    "records": "The records, in the order asked for.",
+    "records": "The records, in the requested order.",
     "stream": "Name of a stream.",
-    "stream_id": "The stream that is meant: refused if another one has its name now.",
-    "term": "Raft's term: rises with each election.",
-    "timestamp": "ms since the Unix epoch.",
-    "value": "Text, or null: a tombstone, which deletes the key.",
-    "value_b64": "The value in base64, if it is no text.",
+    "stream_id": "The expected stream id. The request is refused if the id differs.",
+    "term": "The Raft term, which increases with each election.",
+    "timestamp": "Milliseconds since the Unix epoch.",
+    "value": "A string, or null for a tombstone, which deletes the key.",
+    "value_b64": "The value in base64, if it is not valid UTF-8.",
 }
 """Descriptions of fields by name, for those that have no docstring."""
 
@@ -138,26 +138,26 @@ IN_PATH: Final = {
 }
 
 REQUEST_HEADERS: Final = {
-    "Cute-Request-Id": "A name for this request, for answers and logs; else the node makes one.",
-    "Cute-Cluster": "The cluster that the client remembers: refused by the nodes of another one.",
+    "Cute-Request-Id": "An id for this request, used in responses and logs. Generated if missing.",
+    "Cute-Cluster": "The expected cluster id. Nodes of another cluster refuse the request.",
     "Cute-Stream-Id": "The same as the parameter `stream_id`.",
-    "Idempotency-Key": "1 to 256 visible ASCII characters. The same key again is done once, and"
-    " answers the first receipt.",
-    "Last-Event-ID": "Offset of the last record that the client of a stream of events has.",
+    "Idempotency-Key": "1 to 256 visible ASCII characters. A retry with the same key is applied"
+    " once, and returns the original receipt.",
+    "Last-Event-ID": "Offset of the last record received, to resume an event stream.",
 }
 
 RESPONSE_HEADERS: Final = {
-    "Cute-Node": "The id of the node that answers.",
-    "Cute-Leader": "The leader's id, as far as that node knows; else empty.",
-    "Cute-Term": "Raft's term.",
-    "Cute-Index": "That node's Raft index. Give it as `after`, and no later read shows less.",
+    "Cute-Node": "The responding node's id.",
+    "Cute-Leader": "The leader's id, or empty if this node knows no leader.",
+    "Cute-Term": "The Raft term.",
+    "Cute-Index": "This node's Raft index. A read that passes it as `after` is at least as new.",
     "Cute-Cluster": "The cluster's id.",
-    "Cute-Request-Id": "The request's name, as in the logs.",
-    "Cache-Control": "`no-store`: a kept answer would be an old one.",
+    "Cute-Request-Id": "The request's id, as in the logs.",
+    "Cache-Control": "`no-store`: a cached response would be stale.",
 }
 OF_BATCHES: Final = {
-    "Cute-Offset": "First record that is meant; the first batch may begin before it.",
-    "Cute-Next-Offset": "The offset to go on from; the last batch may end behind it.",
+    "Cute-Offset": "Offset of the first requested record; the first batch may begin before it.",
+    "Cute-Next-Offset": "The offset to continue from; the last batch may end after it.",
     "Cute-Log-Start-Offset": "As `log_start_offset` in JSON.",
     "Cute-High-Watermark": "As `high_watermark` in JSON.",
     "Cute-Lag-Ms": "As `lag_ms` in JSON.",
