@@ -1,10 +1,10 @@
-"""Everything the storage layer raises by itself; what the disk refuses stays an `OSError`.
+"""The storage layer's exceptions. Errors from the disk remain `OSError`.
 
     StorageError
-    ├── CorruptBatch         these bytes are no batch
-    │   ├── IncompleteBatch  they end too early: torn, or not all read yet
+    ├── CorruptBatch         the bytes are not a valid batch
+    │   ├── IncompleteBatch  they are truncated: torn, or not fully read yet
     │   └── UnpacksTooLarge  their body decompresses to more than is allowed
-    ├── Damaged              a file lacks or garbles bytes that were known durable
+    ├── Damaged              bytes that were known durable are missing or corrupt
     │   └── DamagedBatch     … a batch of a segment: names the offset to repair from
     ├── BadCopy              the bytes offered for a repair do not belong there
     ├── FolderLocked         another process has the folder
@@ -12,19 +12,19 @@
     ├── OffsetOutOfRange     outside of what the log holds
     └── Poisoned             an earlier write failed; only reopening helps
 
-A `CorruptBatch` judges bytes, a `Damaged` judges a file. Only code that knows how much of a file
-was durable (from a checkpoint, or a later batch) can turn the first into the second.
+`CorruptBatch` describes bytes, and `Damaged` describes a file. Only code that knows how much of a
+file was durable (from a checkpoint, or a later batch) can turn the first into the second.
 """
 
 from __future__ import annotations
 
 
 class StorageError(Exception):
-    """Base of everything the storage layer raises."""
+    """Base class of the storage layer's exceptions."""
 
 
 class CorruptBatch(StorageError):
-    """The bytes at `position` (of the file `path`, or of a buffer if that is None) are no batch."""
+    """The bytes at `position` of the file `path` (None: of a buffer) are not a valid batch."""
 
     def __init__(self, path: str | None, position: int, reason: str) -> None:
         super().__init__(f"{path or 'buffer'}, byte {position}: {reason}")
@@ -42,9 +42,9 @@ class UnpacksTooLarge(CorruptBatch):
 
 
 class Damaged(StorageError):
-    """The file `path` lacks or garbles, from `position` on, bytes that were known durable.
+    """Known-durable bytes of the file `path` are missing or corrupt, from `position` on.
 
-    Never cut such a file: its contents were acknowledged. Repair it from another copy.
+    Never truncate such a file: its contents were acknowledged. Repair it from another copy.
     """
 
     def __init__(self, path: str, position: int, reason: str) -> None:
@@ -64,11 +64,11 @@ class DamagedBatch(Damaged):
         self.base_offset = base_offset
         self.offset = offset
         self.side: int | None = None
-        """The number of the damaged log, if a link led there from the one that was read."""
+        """The id of the damaged staging stream, if the read followed a link into one."""
 
 
 class BadCopy(StorageError):
-    """The bytes offered for a repair do not belong at the damaged place; nothing was written."""
+    """The bytes offered for a repair do not fit the damaged range; nothing was written."""
 
 
 class FolderLocked(StorageError):

@@ -3,10 +3,10 @@
 All of storage reaches the disk through a `FileSystem`, so that a simulated one can lose power, tear
 writes and run full. `OS_FILES` is the real one. Files and folders are `str` paths joined with "/".
 
-- Reads and writes name their position; a `File` has no cursor.
+- Reads and writes take a position; a `File` has no cursor.
 - Bytes are not durable before `File.sync`, and a name that was created, renamed or removed is not
   before `FileSystem.sync_folder`.
-- What the disk refuses is an `OSError`, never a short count.
+- A disk failure is an `OSError`, never a short count.
 """
 
 from __future__ import annotations
@@ -66,10 +66,9 @@ class File(Protocol):
     def map(self, length: int) -> memoryview:
         """Return the first `length` bytes as shared, writable memory; the file must be that long.
 
-        Release the view before truncating the file below `length`: the kernel answers a touch
-        beyond the end with SIGBUS. For the same reason the bytes must have been written, not merely
-        truncated to: filling a hole through a map on a full disk is SIGBUS too, where a write is
-        an OSError.
+        Release the view before truncating the file below `length`: an access beyond the end causes
+        SIGBUS. For the same reason the bytes must have been written, not merely truncated to:
+        filling a hole through a map on a full disk is SIGBUS too, where a write is an OSError.
         """
         ...
 

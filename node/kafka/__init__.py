@@ -1,1 +1,1 @@
-"""Kafka's protocol, on the same port."""
+"""The Kafka protocol, served on the same port as HTTP."""

@@ -1,4 +1,4 @@
-"""Administrative acts of Kafka's clients, which `audit.py` records like those over HTTP."""
+"""Audit events for Kafka admin requests, which `audit.py` records like those over HTTP."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ async def _note(call: Call, request: str, body: Values, outcome: str) -> None:
 
 
 def _errors(answer: Any) -> Iterator[int]:
-    """Yield Kafka's error code for each item of an answer; 0 means done."""
+    """Yield Kafka's error code for each item of a response; 0 means success."""
     if isinstance(answer, list):
         for each in answer:
             yield from _errors(each)

@@ -43,11 +43,12 @@ class Node(NamedTuple):
 class Cluster(NamedTuple):
     nodes: list[Node]
     """Reachable nodes, and for `GONE_MS` those that were reachable: kafkajs does nothing before it
-    is connected to all, and librdkafka waits for ever if a group's coordinator vanishes at once."""
+    is connected to all, and librdkafka waits forever if a group's coordinator vanishes at once.
+    """
     leader: int
-    """The leader's number; -1 if there is none."""
+    """The leader's broker id; -1 if there is none."""
     voters: list[int]
-    """Numbers of the nodes that have every record."""
+    """Broker ids of the nodes that have every record."""
 
 
 class Broker:
@@ -68,7 +69,7 @@ class Broker:
         self.coordinator.close()
 
     def transactions_of(self, holder: Holder) -> Transactions | ReplicatedTransactions:
-        """Return the keeper of a producer's transaction. One that began in memory ends there."""
+        """Return the manager of a producer's transaction. One begun in memory stays there."""
         is_kept = self.context.live_replica().held.are_kept
         in_memory = not is_kept or self.transactions.is_open(holder)
         return self.transactions if in_memory else self._replicated
@@ -114,7 +115,7 @@ class Broker:
         await self.context.live_replica().status.wait_leader(_LEADER_S)
 
     async def take_over(self) -> None:
-        """Wait briefly if this node leads and has yet to apply what earlier leaders committed.
+        """Wait briefly if this node is a new leader that has yet to apply earlier commits.
 
         Kafka's error for that, COORDINATOR_LOAD_IN_PROGRESS, is fatal in some clients' heartbeats.
         """

@@ -28,7 +28,10 @@ SYSTEMS: Final = (AUDIT, BACKUPS, EVENTS)
 """The system's own streams. Other names that begin with _ are common among topics, and allowed."""
 
 Outcome: TypeAlias = Values | asyncio.Future[Values | None] | None
-"""The answer's fields; None if the client wants no answer; a future lets the next request begin."""
+"""The response's fields, None if no response is expected, or a future of either.
+
+Returning a future lets the next request begin.
+"""
 
 
 @dataclass(slots=True)
@@ -50,9 +53,9 @@ class Call:
     software: str | None = None
     """The name of the client's library. ApiVersions sets it for the connection."""
     held_bytes: int = 0
-    """Bytes of the answer budget held until the client has read the answer."""
+    """Bytes of the response budget held until the client has read the response."""
     is_pressed: bool = False
-    """Whether another request waits behind this one, which should therefore end soon."""
+    """Whether another request is queued after this one, which should therefore finish soon."""
     _pause: asyncio.Timeout | None = None
 
     def check(self, role: Role, *, stream: str | None = None, group: str | None = None) -> None:
@@ -77,7 +80,7 @@ class Call:
         return name
 
     async def pause(self, change: Awaitable[None]) -> None:
-        """Wait for `change`, or until another request waits behind this one."""
+        """Wait for `change`, or until another request is queued after this one."""
         try:
             async with asyncio.timeout(None) as self._pause:
                 await change
@@ -100,7 +103,7 @@ class Call:
 def each_once(asked: Sequence[Values], *names: str) -> list[Values]:
     """Return the items without duplicates in the fields `names`.
 
-    An answer must not grow because a request names the same thing a thousand times.
+    A response must not grow because a request names the same thing a thousand times.
     """
     return list({tuple(each[name] for name in names): each for each in asked}.values())
 

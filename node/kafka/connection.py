@@ -1,15 +1,15 @@
 """One connection of a Kafka client.
 
 Requests are answered in order. As in Kafka, one is handled at a time and the others wait; but the
-request behind a Produce begins as soon as its batches are queued.
+request after a Produce begins as soon as its batches are queued.
 
-A client can make the node hold only so much. A request counts against the node's budget for bodies
-from its first bytes until it is answered, and is not read until all of it has room. A Produce
-above the limit of bodies counts batch by batch (`long_produce.py`). Requests under way are bounded
-by REQUESTS_MAX. If the client does not read its answers, the node starts nothing more, and later
-closes the connection.
+The memory that a client can occupy is bounded. A request counts against the node's budget for
+bodies from its first bytes until it is answered, and is not read until the budget has room for all
+of it. A Produce above the limit of bodies counts batch by batch (`long_produce.py`). Requests in
+flight are bounded by REQUESTS_MAX. If the client does not read its responses, the node starts no
+more requests, and later closes the connection.
 
-A malformed request ends the connection, and the log says why.
+A malformed request closes the connection, and the reason is logged.
 """
 
 from __future__ import annotations
@@ -40,15 +40,15 @@ from .received import Received
 logger = logging.getLogger(__name__)
 
 REQUESTS_MAX: Final = 256
-"""Limit of requests under way on one connection."""
+"""Limit of requests in flight on one connection."""
 _ROOM_S: Final = 0.05
 """Interval of retries while the body budget has no room for a request."""
 _WAITING_BYTES: Final = 64 * KiB
-"""Bytes that may be buffered behind the request being handled."""
+"""Bytes that may be buffered after the request being handled."""
 
 
 class _Answer:
-    """A slot in the queue of answers; `parts` is None until the answer is ready."""
+    """A slot in the queue of responses; `parts` is None until the response is ready."""
 
     __slots__ = ("began", "held_bytes", "parts", "request", "size", "values", "whole")
 
@@ -60,13 +60,18 @@ class _Answer:
         self.size = size
         """Bytes of the body budget that the request holds."""
         self.held_bytes = 0
-        """Bytes of the answer budget that the answer holds."""
+        """Bytes of the response budget that the response holds."""
         self.began = perf_counter()
         self.parts: list[Buffer] | None = None
 
 
 class KafkaConnection(BinaryConnection):
-    """A connection whose first byte, which it receives again, begins a request's size."""
+    """One Kafka client connection: its receive buffer, identity and queue of responses.
+
+    The first byte, which identified the protocol, is delivered again as part of the first request's
+    size. One handler runs at a time, and responses are sent in request order. All bytes reserved
+    from the node's body and response budgets are released, also if the connection is lost.
+    """
 
     def __init__(self, broker: Broker, slot: ConnectionSlot) -> None:
         super().__init__(broker.context, slot)
@@ -78,14 +83,13 @@ class KafkaConnection(BinaryConnection):
         self._wanted: int | None = None
         """Size of the request that is arriving; None until its size field is read."""
         self._long: LongProduce | None = None
-        """The Produce that is arriving, if it is taken batch by batch."""
+        """The Produce that is arriving, if it is processed batch by batch."""
         self._is_token_next = False
         """Whether the next bytes are a token without a header, as after SaslHandshake 0."""
         self._reserved = 0
         """Bytes of the body budget reserved for the request that is arriving."""
         self._held_bytes = 0
-        """Bytes of the answer budget for answers that were written and not yet read by the client.
-        """
+        """Bytes of the response budget that were sent, but not yet read by the client."""
         self._answers: deque[_Answer] = deque()
         self._task: asyncio.Task[None] | None = None
         """The task that handles the current request, which all others wait for."""
@@ -137,7 +141,7 @@ class KafkaConnection(BinaryConnection):
         self._regulate()
 
     def _next(self) -> bytes | None:
-        """Return the next request once it is whole. Raises MalformedRequest."""
+        """Return the next request once it is complete. Raises MalformedRequest."""
         if self._wanted is None:
             self._wanted = self._next_size()
             if self._wanted is None:
@@ -192,7 +196,7 @@ class KafkaConnection(BinaryConnection):
         self._task = asyncio.get_running_loop().create_task(self._handle(answer))
 
     async def _handle(self, answer: _Answer) -> None:
-        """Answer a request, or have it answered later; then go on with the next one."""
+        """Answer a request, now or later; then continue with the next one."""
         is_later = False
         try:
             outcome = await self._outcome(answer)
@@ -238,8 +242,7 @@ class KafkaConnection(BinaryConnection):
                 answer.held_bytes = call.held_bytes
 
     def _press(self) -> None:
-        """Tell the current request if another one waits behind it, so that it stops waiting for
-        records.
+        """Make the current request stop waiting for records if another one is queued after it.
 
         A waiting Fetch or Metadata does not count: a client that pipelines them would spin.
         """
@@ -250,7 +253,7 @@ class KafkaConnection(BinaryConnection):
             self._call.press()
 
     async def _admit(self, answer: _Answer) -> None:
-        """Let the client wait until it is within its quota. Raises Problem."""
+        """Delay the request until the client is within its quota. Raises Problem."""
         caller = self._caller
         if caller is ANYBODY or caller is STRANGER:
             return
@@ -261,7 +264,7 @@ class KafkaConnection(BinaryConnection):
         caller.charge(answer.size)
 
     def _fail(self, request: Request, error: Exception) -> None:
-        """Close the connection without an answer, which makes the client ask another node."""
+        """Close the connection without a response, which makes the client ask another node."""
         name = request.message.name
         if isinstance(error, Problem | ReplicationError | Refusal):
             self._end(f"{name}: {error}")
@@ -281,7 +284,7 @@ class KafkaConnection(BinaryConnection):
 
     @property
     def _is_full(self) -> bool:
-        # A busy connection reads on while little waits: only a reader notices that its client left.
+        # Keep reading while little is buffered: only a read detects that the client has left.
         return self._received.size >= _WAITING_BYTES and self._is_busy
 
     # ---- sending
@@ -295,12 +298,12 @@ class KafkaConnection(BinaryConnection):
             self._settle(answer, later.result())
 
     def _release(self, answer: _Answer) -> None:
-        """Give back a finished request's share of the body budget."""
+        """Release a finished request's share of the body budget."""
         self._context.bodies.give_back(answer.size)
         self._context.end()
 
     def _settle(self, answer: _Answer, values: Values | None) -> None:
-        """Encode an answer and schedule a flush; `values` is None if the client wants no answer."""
+        """Encode a response and schedule a flush; `values` is None if no response is expected."""
         request = answer.request
         if answer.whole is not None or values is None:
             answer.parts, answer.values = [], values
@@ -316,7 +319,7 @@ class KafkaConnection(BinaryConnection):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _sasl_answer(self, request: Request, values: Values) -> list[Buffer]:
-        """Encode an answer of SASL. A bare token's is empty, or the end of the connection."""
+        """Encode a SASL response. A bare token gets an empty one, or the connection is closed."""
         was_bare, error = self._is_token_next, values.get("error")
         is_handshake = request.message.key == SASL_HANDSHAKE
         self._is_token_next = is_handshake and request.version == 0 and not error
@@ -327,7 +330,7 @@ class KafkaConnection(BinaryConnection):
         return [SIZE.pack(0)]
 
     def _flush(self) -> None:
-        """Send the ready answers at the head of the queue in one write."""
+        """Send the ready responses at the head of the queue in one write."""
         self._is_flush_due = False
         parts: list[Buffer] = []
         while self._answers and self._answers[0].parts is not None:
@@ -345,7 +348,7 @@ class KafkaConnection(BinaryConnection):
         self._work()
 
     def _give_back(self) -> None:
-        """Give back the answer budget of what the client has read."""
+        """Release the response budget for what the client has read."""
         self._context.answers.give_back(self._held_bytes)
         self._held_bytes = 0
 

@@ -1,7 +1,7 @@
-"""A fenced node's answer to Kafka's clients: a reset, as if the node had died.
+"""A fenced node resets Kafka connections, as if it had died.
 
-A client forgets its bootstrap servers for the brokers that the first answer names, and a fenced
-node can name none that leads anywhere. After a reset the client tries its next bootstrap server.
+A client replaces its bootstrap servers with the brokers in the first response, and a fenced node
+knows no usable broker. After a reset the client tries its next bootstrap server.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _NO_LINGER: Final = struct.pack("ii", 1, 0)
 
 
 async def reset_if_fenced(call: Call) -> None:
-    """Return unless this node is fenced; then reset the connection, which cancels the request."""
+    """If this node is fenced, reset the connection, which cancels the request."""
     if call.broker.context.fenced_by is None:
         return
     await asyncio.sleep(_PAUSE_S)

@@ -1,6 +1,6 @@
 """Refusal of delayed requests that may belong to a producer's earlier transaction.
 
-Kafka's requests name the producer and its epoch, but not the transaction. A client whose request
+Kafka requests identify the producer and its epoch, but not the transaction. A client whose request
 times out abandons the connection and retries on a new one, so the first copy can arrive during its
 next transaction. A connection delivers in order, so a late request is always on an abandoned one.
 

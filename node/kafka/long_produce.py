@@ -1,11 +1,11 @@
-"""A Produce that is larger than a node takes at a time, as a series of small ones.
+"""Streaming of a Produce request that exceeds the body limit, as a series of small requests.
 
 Some clients put their whole backlog for all partitions into one request. Each of its batches
-becomes a request of its own as it arrives, with its own share of the body budget, so the size of
-the whole costs no memory. A last request without batches follows, and all get one answer.
+becomes a request of its own as it arrives, with its own share of the body budget, so memory use
+does not depend on the total size. A last request without batches follows, and all get one response.
 
-If the request breaks off or is malformed, its first batches may be appended, as with any request
-whose answer is lost.
+If the request is truncated or malformed, its first batches may be appended, as with any request
+whose response is lost.
 """
 
 from __future__ import annotations
@@ -22,17 +22,21 @@ from .received import Received
 REQUEST_BYTES_MAX: Final = 100 * MiB
 """Limit of a Produce: Kafka's default for `socket.request.max.bytes`."""
 NAMED_MAX: Final = 1_000
-"""Limit of the refused records that the answer to a Produce names; its messages have the counts."""
+"""Limit of the refused records listed in a Produce response; its messages give the counts."""
 _WINDOW_BYTES: Final = 64 * KiB
 """Limit of the fields between two batches."""
 
 
 class LongProduce:
-    """The state of one such request. `next_size` and `request_of` are called in turns."""
+    """The parser of one large Produce request, and the collector of its responses.
+
+    `next_size` and `request_of` must be called alternately, and `answer` once for each small
+    request, in order. The limits on array elements and on field bytes apply to the whole request.
+    """
 
     def __init__(self, size: int, batch_bytes_max: int) -> None:
         self.left = size
-        """Bytes of the request that are not taken yet."""
+        """Bytes of the request that are not consumed yet."""
         self.is_read = False
         """Whether the last small request has been made."""
         self._batch_bytes_max = batch_bytes_max
@@ -41,7 +45,7 @@ class LongProduce:
         self._topics_left = self._partitions_left = 0
         self._members_left, self._field_bytes_left = MEMBERS_MAX, OTHERS_BYTES_MAX
         self._partition: Values | None = None
-        """The fields of the batch that is arriving; None behind the last one."""
+        """The fields of the batch that is arriving; None after the last one."""
         self._skipped = 0
         """Bytes to discard before the next fields."""
         self._unanswered = 0
@@ -49,7 +53,7 @@ class LongProduce:
         self._names_left = NAMED_MAX
 
     def next_size(self, received: Received) -> int | None:
-        """Take the fields before the next batch; return the bytes to pass to `request_of`.
+        """Consume the fields before the next batch; return the bytes to pass to `request_of`.
 
         Returns None until the fields have arrived. Raises MalformedRequest.
         """
@@ -120,7 +124,7 @@ class LongProduce:
         return self._head._replace(fields=self._head.fields | {"topics": topics})
 
     def answer(self, values: Values | None) -> list[Buffer]:
-        """Take the small requests' answers in order; after the last, return the whole answer."""
+        """Collect the small requests' responses in order; after the last, return them as one."""
         assert self._head is not None
         self._unanswered -= 1
         if values is None:

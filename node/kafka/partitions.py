@@ -14,7 +14,7 @@ from ..requests.names import GROUP_NAME
 from .protocol.errors import UNKNOWN_TOPIC_ID, Refusal
 
 NO_ID: Final = uuid.UUID(int=0)
-"""The id of a topic that does not exist, or is meant by its name."""
+"""The id of a topic that does not exist, or is identified by name."""
 _NUMBER_BITS: Final = 64
 """Low bits of a topic's id, which hold the stream's number; the high bits identify the cluster."""
 _NAMES_MAX: Final = 10_000

@@ -1,8 +1,9 @@
-"""The batches of idempotent producers that are under way or refused, so that none is overtaken.
+"""Tracking of idempotent producers' in-flight and refused batches, to prevent reordering.
 
 A client sends up to five batches to a partition without waiting. If one is refused, its sequence is
-missing, and the state refuses the next too. But where the state takes any sequence (`producers.py`)
-it would take the next, and refuse the retry of the first for good. There the next has to wait.
+missing, and the state machine refuses the next too. But where the state machine accepts any
+sequence (`producers.py`), it would accept the next batch and permanently refuse the retry of the
+first. In that case the next batch has to wait.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class Sent(NamedTuple):
     is_taken: asyncio.Future[bool]
 
     async def wait_taken(self, timeout_s: float) -> None:
-        """Wait for its outcome. Raises Throttled unless it was taken."""
+        """Wait for its outcome. Raises Throttled unless it was accepted."""
         done, _ = await asyncio.wait([self.is_taken], timeout=timeout_s)
         if not (done and self.is_taken.result()):
             raise Throttled("an earlier batch must be retried first")
@@ -39,9 +40,9 @@ class Pipelines:
         self._newest: dict[int, Sent] = {}
 
     def enter(self, stream: str, batch: KafkaBatch) -> tuple[Sent, Sent | None]:
-        """Note a batch; return it, and the one that it follows unless that is taken.
+        """Register a batch; return it, and its predecessor unless that was accepted.
 
-        A batch that is sent again follows none: its client may have given the one before up.
+        A retried batch has no predecessor: its client may have abandoned the previous one.
         """
         pipeline, epoch = hash((batch.producer_id, stream)), batch.producer_epoch
         before = self._newest.pop(pipeline, None)

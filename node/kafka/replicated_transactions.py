@@ -1,14 +1,15 @@
-"""Transactions whose parts are in the replicated state, so that they outlive the leader.
+"""Transactions whose writes are in the replicated state, so that they survive a failover.
 
-Each part is an entry, and so is the end. The leader notes the begin in memory, to end a transaction
-without parts, and to refuse a part that comes behind the end.
+Each write (a *part*: a batch or offset commits) is a Raft entry, and so is the commit or abort. The
+leader records the begin in memory, so that it can end an empty transaction, and refuse a write that
+arrives after the end.
 
-In the log the first part, or its refusal, begins a transaction. Until then the next leader would
-take its end for a repeat of the commit before, and refuse an abort. So a begin that follows a
-commit gets an entry of its own if no part has come within `BEGIN_S`.
+In the log, a transaction begins with its first write or the refusal of one. Until then, the next
+leader would treat its end as a duplicate of the previous commit, and refuse an abort. So a begin
+that follows a commit gets its own entry if no write arrives within `BEGIN_S`.
 
-A refusal is an entry before the client hears of it, so that no later leader commits without the
-refused part. If the log does not take that entry, the leader writes it ahead of the commit.
+A refusal is written to the Raft log before the client is told, so that no later leader commits
+without the refused write. If that fails, the leader writes the refusal before the commit.
 """
 
 from __future__ import annotations
@@ -39,14 +40,19 @@ from .protocol.errors import OUT_OF_ORDER_SEQUENCE, REQUEST_TIMED_OUT, Refusal
 from .transactions import PRODUCERS_MAX, Holder
 
 BEGIN_S = 0.02
-"""Time for which a begin waits for the first part; clients linger for 5 ms by default."""
+"""Time for which a begin waits for the first write; clients linger for 5 ms by default."""
 _BEGUN: Final = object()
 _ABORTING: Final = object()
 _ENDED: Final = object()
 
 
 class ReplicatedTransactions:
-    """The methods of `Transactions`, from feature level 6 on; they raise the same errors."""
+    """The interface and errors of `Transactions`, on replicated state, from feature level 6.
+
+    It holds only what the log may lack: each producer's last step, and unlogged begins and
+    refusals. Steps and refusals are dropped when the term changes. A transaction with a refused
+    write that was not retried is never committed.
+    """
 
     def __init__(
         self, context: Context, start: Callable[[Coroutine[None, None, None]], object]
@@ -61,7 +67,7 @@ class ReplicatedTransactions:
         self._begins: dict[Holder, asyncio.TimerHandle] = {}
         """The timers of the begins that are not in the log."""
         self._unlogged: dict[Holder, set[Part]] = {}
-        """Refused parts that the log may not know of, and that were not sent again."""
+        """Refused writes that may be missing from the log, and that were not retried."""
         self._term = 0
 
     @property
@@ -99,8 +105,9 @@ class ReplicatedTransactions:
         if self._held.is_lost(holder):
             # A client whose first AddPartitions is refused sends no abort, and just adds again; so
             # its next one on this connection counts as the abort. That is safe only if it had sent
-            # no parts, or the rest of them would be committed alone. After a restore that is not
-            # known: let it in, and refuse its parts, for then it does send the abort.
+            # no writes, or the remaining ones would be committed alone. After a restore that is
+            # unknown: accept the request and refuse its writes, because then it does send the
+            # abort.
             had_parts = connection is None or self._held.had_parts(holder)
             if had_parts is not None:
                 self._note(holder, _ENDED if had_parts else connection)
@@ -108,7 +115,7 @@ class ReplicatedTransactions:
         self._note(holder, _BEGUN)
 
     async def _begin(self, holder: Holder, timeout_s: float) -> None:
-        """Log the begin, unless a part or the end has come. If that fails, the first part does."""
+        """Log the begin, unless a write or the end came first. On failure, a write implies it."""
         self._begins.pop(holder, None)
         with suppress(Problem, ReplicationError):
             state = self._context.live_replica().producers.state(holder)
@@ -133,7 +140,7 @@ class ReplicatedTransactions:
 
     @contextmanager
     def _parts_of(self, holder: Holder, parts: list[Part]) -> Iterator[None]:
-        """Refuse a part that comes late; in a failed transaction, with the error that failed it."""
+        """Refuse a late write; in a failed transaction, use the error that failed it."""
         if self._is_over(holder):
             self._context.live_replica().producers.state(holder)
             raise ProducerExpired("the transaction has ended: begin a new one")
@@ -171,13 +178,13 @@ class ReplicatedTransactions:
     ) -> None:
         if self._is_over(holder):
             return
-        if self._context.live_replica().status.is_leader:  # others never hear of the retry
+        if self._context.live_replica().status.is_leader:  # a follower never sees the retry
             self._keep_unlogged(holder, parts)
         error, is_final = (refusal.number, refusal.detail), is_final or refusal.is_final
         await self._held.refuse(holder, parts, error, is_final=is_final, timeout_s=timeout_s)
         self._forget_unlogged(holder, parts)
-        # It was on its way behind a batch that was refused for good. librdkafka would keep it for
-        # another try, and not return from the commit until its time is up, a minute by default.
+        # This batch was in flight after one that was permanently refused. librdkafka would keep it
+        # for a retry, and block in the commit until its timeout, a minute by default.
         if refusal.number == OUT_OF_ORDER_SEQUENCE and (failure := self._held.failure(holder)):
             raise Refusal(*failure)
 
@@ -190,7 +197,8 @@ class ReplicatedTransactions:
             error = REQUEST_TIMED_OUT, "a write in the transaction was refused and not retried"
             parts = list(self._unlogged[holder])
             await self._held.refuse(holder, parts, error, is_final=True, timeout_s=timeout_s)
-        # At once: an abort behind a commit whose answer was lost must not pass for an empty one's.
+        # Record this before awaiting: if the commit's response is lost, a later abort must not look
+        # like that of an empty transaction.
         self._note(holder, _ENDED)
         try:
             await self._held.end(holder, commits=True, is_begun=is_begun, timeout_s=timeout_s)
@@ -202,7 +210,8 @@ class ReplicatedTransactions:
 
     async def abort(self, holder: Holder, timeout_s: float) -> None:
         is_begun = self._last_step(holder) not in (None, _ENDED)
-        # At once: a part behind the abort in the log would begin the next transaction.
+        # Record this before awaiting: a write logged after the abort would begin the next
+        # transaction.
         self._note(holder, _ABORTING if is_begun else _ENDED)
         await self._held.end(holder, commits=False, is_begun=is_begun, timeout_s=timeout_s)
         self._note(holder, _ENDED)

@@ -4,8 +4,8 @@ Readers never see a part of one, and an aborted one leaves nothing behind. The R
 a transaction is open and how it ended, so no leader commits one that another leader held in part:
 the producer is told that its transaction is lost, and begins it again.
 
-A transaction with a part that was refused and not sent again is not committed either. Some clients
-ask for the commit all the same, since applications need not check each record's outcome.
+A transaction with a write that was refused and not retried is not committed either. Some clients
+ask for the commit anyway, since applications need not check each record's outcome.
 """
 
 from __future__ import annotations
@@ -56,14 +56,19 @@ class _Producer:
         self.commits: dict[tuple[str, str], OffsetCommit] = {}
         """The newest offset commit by group and stream."""
         self.refused = set[Part]()
-        """Refused parts that were not sent again yet."""
+        """Refused writes that have not been retried yet."""
         self.refusal: Refusal | None = None
-        """The refusal of a part that will not be sent again; all later parts get it too."""
+        """The refusal of a write that will not be retried; all later writes get it too."""
         self.size = 0
 
 
 class Transactions:
-    """The open transactions on the leader. Methods also raise what `replica.producers` raises."""
+    """The open transactions on the leader, with their buffered batches and offset commits.
+
+    They belong to one Raft term, and are dropped when it changes or when they time out. Buffered
+    bytes count against a node-wide budget. A commit writes all of them as one Raft entry. Methods
+    also raise what `replica.producers` raises.
+    """
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -125,7 +130,7 @@ class Transactions:
         if sequence != expected:
             is_behind = (expected - sequence) % KAFKA_SEQUENCES < KAFKA_SEQUENCES // 2
             if is_behind and part not in producer.refused:
-                return  # it is here already
+                return  # a duplicate
             raise OutOfOrderSequence(
                 f"expected sequence {expected}, got {sequence}", expected=expected
             )
@@ -141,7 +146,7 @@ class Transactions:
         committer: Committer | None,
         timeout_s: float,
     ) -> None:
-        """Hold offsets, whose `committer` the coordinator has judged. Raises what `hold` raises."""
+        """Hold offsets; the coordinator has validated `committer`. Raises what `hold` raises."""
         producer = self._open(holder)
         for commit in commits:
             self._take(producer, len(commit.group) + len(commit.stream) + len(commit.metadata))
@@ -157,14 +162,14 @@ class Transactions:
         *,
         is_final: bool = False,
     ) -> None:
-        """Make the transaction fail unless `parts` come again; with `is_final`, in any case."""
+        """Make the transaction fail unless `parts` are retried; with `is_final`, in any case."""
         producer = self._producers.get(holder[0])
         if producer is None or producer.epoch != holder[1]:
             return
         if producer.timer is None:  # some clients count what was refused, too
             producer.sequences.clear()
             return
-        if producer.refusal is not None:  # nothing can save it: some clients go on sending
+        if producer.refusal is not None:  # already failed: some clients keep sending
             return
         producer.refused.update(parts)
         if is_final or refusal.is_final or len(producer.refused) > REFUSED_MAX:
@@ -186,10 +191,10 @@ class Transactions:
         return {key for producer in self._producers.values() for key in producer.commits}
 
     def _take(self, producer: _Producer, size: int) -> None:
-        """Make room for a part of a transaction. Raises Refusal, Problem `throttled`."""
+        """Reserve memory for a transaction's write. Raises Refusal, Problem `throttled`."""
         size += PART_BYTES
         if producer.size + size > (limit := self._context.append_bytes_max):
-            # Told that a batch is too large, some clients would send it again in parts.
+            # Not MESSAGE_TOO_LARGE: some clients would split the batch and retry.
             raise Refusal(
                 POLICY_VIOLATION,
                 f"transaction of {producer.size + size} bytes exceeds the limit of {limit}",
@@ -209,13 +214,13 @@ class Transactions:
         return producer
 
     async def commit(self, holder: Holder, timeout_s: float) -> None:
-        """Write all held parts as one entry. Raises TransactionEnded if one is lost or refused."""
+        """Commit all writes as one entry. Raises TransactionEnded if one is lost or refused."""
         replica = self._context.live_replica()
         try:
             producer = self._open(holder)
         except ProducerExpired as error:
             if replica.producers.state(holder) is TransactionState.COMMITTED:
-                return  # only the answer was lost
+                return  # only the response was lost
             raise TransactionEnded(error.detail) from None
         except Refusal as refusal:
             self._drop(holder[0])

@@ -1,9 +1,9 @@
-"""Waking up librdkafka producers that wait for a group's coordinator in vain.
+"""Waking up librdkafka producers that are stuck waiting for a group's coordinator.
 
 Once librdkafka 2.16 has seen each node go down, it drops its handles of all of them and starts over
 from its bootstrap servers. But its cache of group coordinators keeps the old handle. So after its
-next AddOffsetsToTxn it waits, beyond every timeout, for a connection that nobody makes. It asks for
-the coordinator again only when one of its connections opens or closes, so the node closes one.
+next AddOffsetsToTxn it waits, beyond every timeout, for a connection that is never opened. It asks
+for the coordinator again only when one of its connections opens or closes, so the node closes one.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 from .transactions import Holder
 
 PATIENCE_S = 2.0
-"""Wait for TxnOffsetCommit. librdkafka sleeps on if it is woken within a second of its own wait."""
+"""Timeout for TxnOffsetCommit. librdkafka ignores a wake-up in the first second of its wait."""
 _LIBRDKAFKA: Final = re.compile("rdkafka|^confluent-kafka")
 """The names that librdkafka and its bindings give in ApiVersions."""
 

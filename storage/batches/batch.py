@@ -1,4 +1,4 @@
-"""A batch: the records of one append, as they lie on disk and travel to peers and readers.
+"""A batch: the records of one append, as stored on disk and sent to peers and readers.
 
 A header of 96 bytes, little-endian, followed by the body (`record.py`). A batch never changes once
 it is built, so the checksum covers everything but itself.
@@ -8,12 +8,12 @@ it is built, so the checksum covers everything but itself.
        4     2  magic           "CL"
        6     1  version         1
        7     1  codec           of the body: 0 none, 1 zstd, 2 lz4, 8 a Kafka batch, 9 a link;
-                                16 more if a table of places comes first (places.py)
+                                plus 16 if a position table comes first (places.py)
        8     4  size            bytes of the whole batch, header included
       12     4  count           records in the body
       16     4  span            offsets covered: the next batch begins at base_offset + span
       20     8  base_offset     offset of the first record
-      28     8  timestamp       when the leader took it, ms since the epoch; signed
+      28     8  timestamp       when the leader received it, ms since the epoch; signed
       36     8  max_timestamp   largest record timestamp, ms since the epoch; signed
       44     4  term            Raft term, 0 outside of a cluster
       48     4  number          of the batch in its Raft entry, from 0; 0 below feature level 6
@@ -62,7 +62,7 @@ MAGIC: Final = int.from_bytes(b"CL", "little")
 VERSION: Final = 1
 
 _MANY: Final = 4
-"""Decoding a whole batch is cheaper once more than one record in this many is wanted."""
+"""Decoding a whole batch is cheaper once more than one record in this many is needed."""
 
 _CRC = struct.Struct("<I")
 _REST = struct.Struct("<HBBIIIQqqQQQIQ16s")
@@ -154,7 +154,7 @@ class Batch(msgspec.Struct, frozen=True, gc=False):
     ) -> Iterator[StoredRecord]:
         """Yield the records from `offset` on. Raises CorruptBatch.
 
-        With `few` each is decoded on demand, so a fault in a later one goes unnoticed: faster for
+        With `few` each is decoded on demand, so an error in a later one goes unnoticed: faster for
         the first few records, slower for all of them.
         """
         if few:
@@ -305,7 +305,7 @@ def parse_batch(buffer: Buffer, position: int = 0) -> Batch:
     """Return the batch that begins at `position`; a large one's data is a view of `buffer`.
 
     Raises IncompleteBatch if the buffer ends before the batch does, CorruptBatch if the bytes are
-    no batch. Both carry the position, but no path.
+    not a valid batch. Both carry the position, but no path.
     """
     remaining = len(buffer) - position
     if remaining < BATCH_HEADER_SIZE:
@@ -354,7 +354,7 @@ def repacked(batch: Batch, body: Buffer) -> Batch:
 
 
 def unplaced(batch: Batch) -> Batch:
-    """Return a placed batch without its table, as clients understand it."""
+    """Return a batch without its position table, in the format that clients read."""
     return _with_body(batch, without_places(batch.body), batch.codec & ~CODEC_PLACED, 0)
 
 

@@ -1,6 +1,6 @@
 """The codecs of a batch's body: none, one zstd frame, one lz4 frame, or a Kafka batch.
 
-A Kafka batch is stored as it came (`kafka.py`), and unpacks to the same rows as a native body.
+A Kafka batch is stored as received (`kafka.py`), and unpacks to the same rows as a native body.
 
 A zstd frame that needs a window of more than 8 MiB is corrupt; no level below 20 asks for one.
 

@@ -1,8 +1,8 @@
 """Bounded decompression of zstd, lz4, gzip and snappy.
 
 - The input is exactly one frame: anything else, a short frame or trailing bytes, is corrupt.
-- The output has at most `bytes_max` bytes, and memory follows the output, whatever the frame
-  claims: 8 KB of zstd can stand for 256 MB.
+- The output has at most `bytes_max` bytes, and memory use is proportional to the output, whatever
+  the frame claims: 8 KB of zstd can expand to 256 MB.
 
 The libraries are imported on first use.
 """

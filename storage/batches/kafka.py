@@ -2,7 +2,7 @@
 
     byte  size  field, big-endian
        0     8  base offset         as stored: relative to that of the enclosing native batch
-       8     4  length              bytes behind this field
+       8     4  length              bytes after this field
       12     4  leader epoch        set for each reader
       16     1  magic               2
       17     4  crc                 CRC-32C of bytes 21 …
@@ -88,7 +88,7 @@ _UNPACK: Final[Mapping[int, tuple[str, _Unpack]]] = MappingProxyType(
 
 
 class BadKafkaBatch(StorageError):
-    """A client's bytes are no acceptable batch; `code` is Kafka's error code."""
+    """A client's bytes are not an acceptable batch; `code` is Kafka's error code."""
 
     def __init__(self, code: int, reason: str) -> None:
         super().__init__(reason)
@@ -298,7 +298,8 @@ def decompressed_size(body: Buffer, bytes_max: int) -> int:
 def pick_rows(body: Buffer, deltas: Collection[int], bytes_max: int) -> dict[int, Row] | None:
     """Return the rows at offsets relative to the enclosing batch, without decoding the others.
 
-    None if a fault is met on the way; one in another record goes unnoticed. Raises CorruptBatch.
+    Returns None on a decoding error; an error in another record goes unnoticed. Raises
+    CorruptBatch.
     """
     batch = kept_kafka_batch(body)
     single = msgspec.structs.replace(batch, count=1)
@@ -349,7 +350,7 @@ def _records_of(batch: KafkaBatch, bytes_max: int) -> bytes:
     name, unpack = _UNPACK.get(batch.compression, ("?", None))
     if unpack is None:
         raise _Nonsense("codec")
-    if len(packed) > bytes_max // 2:  # compaction may have to store it plain, behind a header
+    if len(packed) > bytes_max // 2:  # compaction may have to store it uncompressed, after a header
         bytes_max -= KAFKA_HEADER_SIZE
     try:
         return bytes(unpack(packed, bytes_max))

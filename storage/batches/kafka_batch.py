@@ -1,8 +1,8 @@
 """Batches as Kafka's clients read them.
 
-A batch from a Kafka client goes back as it came, except for its offset and leader epoch. Any other
-is built from its records, at 1 to 3 µs each. Compaction leaves holes between offsets and batches
-without records: Kafka's clients understand both.
+A batch from a Kafka client is returned as received, except for its offset and leader epoch. Any
+other is built from its records, at 1 to 3 µs each. Compaction leaves holes between offsets and
+batches without records: Kafka's clients understand both.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""A link: a batch that stands for one segment of another log, the *side*.
+"""A link: a batch that references one segment of a staging stream (`side` in the code).
 
 It has no records, a `span` of as many offsets as that segment has, and codec 9. Its body is two
-little-endian u64: the side's number, and the segment's base offset there. A link is alone in its
-own segment, so that the side's batches can take its place like a compacted segment.
+little-endian u64: the staging stream's id, and the segment's base offset there. A link is alone in
+its own segment, so that the staged batches can replace it like a compacted segment.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ def is_link(batch: Batch) -> bool:
 
 
 def source_of(link: Batch) -> tuple[int, int]:
-    """Return the number of the link's side, and the offset at which its records begin there."""
+    """Return the id of the link's staging stream, and the offset of its first record there."""
     side, start = _BODY.unpack(link.body)
     return side, start
 
 
 def in_place_of(link: Batch, batch: Batch, chain: bytes) -> Batch:
-    """Return one of the side's batches as if the link's entry had appended it."""
+    """Return a staged batch as if the link's entry had appended it."""
     return build_batch(
         batch.body,
         count=batch.count,
@@ -49,7 +49,7 @@ def in_place_of(link: Batch, batch: Batch, chain: bytes) -> Batch:
 
 
 def resolved(link: Batch, batches: Iterable[Batch]) -> Iterator[Batch]:
-    """Yield all of the side segment's `batches` in the link's place. Each carries the link's chain.
+    """Yield the staged segment's `batches` at the link's offsets, each with the link's chain.
 
     Raises CorruptBatch if they do not fill its span.
     """

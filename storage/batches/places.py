@@ -1,12 +1,12 @@
-"""Places: the Raft entry, and the batch within it, that appended a record.
+"""Positions in the global order: the Raft entry, and the batch within it, that appended a record.
 
-A batch's header has one place. A batch that compaction merged from several has a table of theirs in
-front of its body, and `CODEC_PLACED` added to its codec:
+A batch's header has one position (`place` in the code). A batch that compaction merged from several
+has a table of their positions in front of its body, and `CODEC_PLACED` added to its codec:
 
-    u32 size of the table │ msgpack [span, index less the one before, number, …] │ body
+    u32 size of the table │ msgpack [span, index minus the previous one, number, …] │ body
 
-The table has three numbers for each run of offsets. The runs cover the batch's span, their places
-ascend, and the last one is the header's.
+The table has three numbers for each run of offsets. The runs cover the batch's span, their
+positions ascend, and the last one is the header's.
 """
 
 from __future__ import annotations
@@ -40,12 +40,12 @@ def with_places(runs: Iterable[PlacedRun], base_offset: int, body: bytes) -> byt
 
 
 def without_places(body: Buffer) -> memoryview:
-    """Return the part of a placed body that holds the records."""
+    """Return the records of a body that begins with a position table."""
     return memoryview(body)[_table_end(body) :]
 
 
 def decode_places(body: Buffer, base_offset: int, span: int) -> list[PlacedRun]:
-    """Return the runs of a placed body. Raises CorruptBatch."""
+    """Return the runs in a body's position table. Raises CorruptBatch."""
     try:
         numbers = _decoder.decode(memoryview(body)[_SIZE_BYTES : _table_end(body)])
     except msgspec.MsgspecError as error:

@@ -1,4 +1,4 @@
-"""A record, and the bytes that a batch's records become.
+"""Records, and their encoding as a batch's body.
 
 A body is one msgpack array with an array of four per record, so that a reader needs no schema:
 
@@ -10,7 +10,8 @@ The offsets of a batch's records ascend by one from its base offset. If compacti
     [ [key, value, headers, timestamp, delta: int], … ]
 
 Empty headers are nil. A record takes five bytes at least. Decoding is typed: it stops at the first
-byte that does not fit, so a body costs time and memory by its size, whatever lengths it claims.
+byte that does not fit, so time and memory are proportional to the body's size, whatever lengths it
+claims.
 """
 
 from __future__ import annotations
@@ -140,7 +141,7 @@ def decode_records(body: Buffer) -> list[Record]:
 
 
 def record_size(record: Record) -> int:
-    """Return the bytes of key, value and headers (as UTF-8), the size that limits speak of."""
+    """Return the bytes of key, value and headers (as UTF-8), the size to which limits apply."""
     return row_size((record.key, record.value, record.headers, None))
 
 

@@ -1,6 +1,6 @@
 """The batch rewriter builds batches without the records that compaction removes.
 
-A bitmap (`bitmap.py`) names the kept records, which stay at their offsets. Equal batches and an
+A bitmap (`bitmap.py`) marks the kept records, which stay at their offsets. Equal batches and an
 equal bitmap give equal bytes on every node:
 
 - Every offset of the input is covered by one batch of the output.
@@ -11,8 +11,8 @@ equal bitmap give equal bytes on every node:
 - A new batch is compressed like the last one it comes from. Another version of the library may give
   other bytes: a replica compares its result with the leader's, and fetches that if they differ.
 - A Kafka batch is never merged with others, and its kept records stay as the client sent them.
-- With `keeps_places` a kept record keeps its place in the one order (`places.py`). Without, it
-  gets that of the last batch that it is merged with, as in builds below feature level 6.
+- With `keeps_places` a kept record keeps its position in the global order (`places.py`). Without,
+  it gets that of the last batch that it is merged with, as in builds below feature level 6.
 - A hole goes to the batch of the next record; where there is none, to a batch without records.
 """
 
@@ -34,7 +34,11 @@ _ROW_BYTES = 16
 
 
 class BatchRewriter:
-    """A rewriter that takes batches in order and yields those to write in their place."""
+    """A rewriter that takes consecutive batches and yields their compacted replacements.
+
+    It buffers the kept records of the output batch under construction. After `finish`, the output
+    covers exactly the input's offsets, and each batch is chained to the previous one.
+    """
 
     def __init__(self, base_offset: int, chain: bytes, *, keeps_places: bool = False) -> None:
         self.count = 0
@@ -53,7 +57,7 @@ class BatchRewriter:
         self._timestamp = 0
         self._keeps_places = keeps_places
         self._runs: list[PlacedRun] = []
-        """The places of the kept records of that range."""
+        """The global-order positions of the kept records of that range."""
         self._place = 0, 0
         """Raft index and number at the end of that range."""
 
@@ -125,7 +129,7 @@ class BatchRewriter:
         self._last, self._place = batch, place
 
     def _reach(self, end_offset: int) -> None:
-        """Give the offsets that no run has yet, up to `end_offset`, the current place."""
+        """Assign the current position to the offsets below `end_offset` that no run covers."""
         runs = self._runs
         if runs and runs[-1][1:] == self._place:
             runs.pop()

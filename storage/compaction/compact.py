@@ -22,10 +22,10 @@ def compact(
     """Keep only the newest record of each key in the sealed segments, at its offset.
 
     Returns the offset below which every key occurs once. Pass it as `cleaned_until` to the next
-    call, which then scans only newer records. A call tracks at most `keys_max` keys, and stops
-    where it meets more. Records without a key stay. Tombstones stay too, for readers that have seen
-    the deleted record, except those below `tombstones_below`, an offset that an earlier call
-    returned.
+    call, which then scans only newer records. A call tracks at most `keys_max` keys, and stops at
+    the first key beyond that. Records without a key stay. Tombstones stay too, for readers that
+    have seen the deleted record, except those below `tombstones_below`, an offset that an earlier
+    call returned.
 
     Each new segment replaces old ones atomically and durably: a crash leaves the old ones or the
     new one. `Log.remove_trimmed` removes the old files. Blocks; raises what `Log.read` and

@@ -69,7 +69,7 @@ def _body(body: Buffer, bitmap: Buffer, hole: int) -> bytes:
         raise WrongBitmap("bitmap keeps only part of a batch that cannot be decoded")
     kept = b"".join(record for record, stays in zip(records, bitmap, strict=True) if stays)
     packed, attributes = _PACK[batch.compression](kept), batch.attributes
-    if KAFKA_HEADER_SIZE + len(packed) > BODY_BYTES_MAX:  # what does not shrink grows a little
+    if KAFKA_HEADER_SIZE + len(packed) > BODY_BYTES_MAX:  # incompressible data grows slightly
         packed, attributes = kept, attributes - batch.compression
     return build_kafka_batch(
         packed,

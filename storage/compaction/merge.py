@@ -1,7 +1,7 @@
 """A merge makes one new segment out of a run: consecutive sealed segments.
 
-It works in steps, so that other work on the log can go on in between. The files have temporary
-names until they are whole and durable; `Log.swap` then renames them and replaces the run.
+It works in steps, so that other work on the log can run in between. The files have temporary names
+until they are complete and durable; `Log.swap` then renames them and replaces the run.
 
     00000000000000001000-3.log.new, .index.new   while it is made
     00000000000000001000-3.log, .index           from the swap on
@@ -52,7 +52,7 @@ class Made(NamedTuple):
 
 
 class Merge:
-    """The merge of one run into a new segment. Only one may be under way per log."""
+    """The merge of one run into a new segment. Only one may be in progress per log."""
 
     def __init__(self, log: Log, run: Run, *, keeps_places: bool = False) -> None:
         """Create the new segment's temporary files. Raises OSError."""

@@ -13,12 +13,12 @@ _DIGEST_BYTES = 40
 class NewestOffsets:
     """The offset of each key's newest record in a range; `add` takes that range's batches in order.
 
-    The result is exact: a short key stands for itself, a long one as an unforgeable digest.
+    The result is exact: a short key is stored as it is, a long one as a cryptographic digest.
     """
 
     def __init__(self, start_offset: int, keys_max: int) -> None:
         self.stopped_at: int | None = None
-        """The offset of the first record whose key found no room; nothing from there on counts."""
+        """The offset of the first record whose key exceeded `keys_max`; the scan ended there."""
         self._start_offset = start_offset
         self._keys_max = keys_max
         self._offsets: dict[bytes, int] = {}
@@ -47,8 +47,8 @@ class NewestOffsets:
     def bitmap(self, batch: Batch, tombstones_below: int) -> bytes:
         """Return the bitmap of a batch's kept records (`bitmap.py`).
 
-        A record goes if its key has a newer one in the range. So does a tombstone below
-        `tombstones_below`. A record without a key stays for ever.
+        A record is removed if its key has a newer one in the range. So is a tombstone below
+        `tombstones_below`. A record without a key stays forever.
         """
         find = self._offsets.get
         offsets, rows = batch.rows()
@@ -64,5 +64,5 @@ class NewestOffsets:
 
 
 def _digest(key: bytes) -> bytes:
-    """Return a digest that is longer than any key standing for itself, so the two never collide."""
+    """Return a digest that is longer than any unhashed key, so that the two never collide."""
     return blake2b(key, digest_size=_DIGEST_BYTES).digest()

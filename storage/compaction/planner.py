@@ -1,8 +1,8 @@
-"""The planner of a compaction decides which records go, and which segments are merged into one.
+"""The compaction planner decides which records to remove, and which segments to merge.
 
 1. It *scans* what is new since the last compaction: where is the newest record of each key?
-2. It *judges* the segments from the first on: which records have a newer one? Neighbours that will
-   fit into one segment make a run, with a bitmap of its kept records.
+2. It *evaluates* the segments, oldest first (`judge`): which records have a newer one? Neighbours
+   that will fit into one segment make a run, with a bitmap of its kept records.
 3. `Merge` makes a new segment of each run by that bitmap, and decides nothing itself.
 
 Runs come in log order, so a tombstone is removed with or after the older records of its key, and
@@ -49,7 +49,12 @@ class PlannedMerge(NamedTuple):
 
 
 class Planner:
-    """The planner of one compaction pass; it works in steps, so that other work can go on."""
+    """The planner of one compaction pass. It works in steps, so that other work can interleave.
+
+    It holds the newest offset of each key, a read cursor, and the run being collected, and never
+    changes the log's records. `scan` must finish before `judge` is called. Memory is bounded by
+    `keys_max` and BITMAP_RECORDS_MAX.
+    """
 
     def __init__(
         self,
@@ -96,7 +101,7 @@ class Planner:
         return sum(batch.size for batch in batches)
 
     def judge(self, bytes_max: int) -> tuple[int, PlannedMerge | None] | None:
-        """Judge the next batches, after the scan; return None once all are judged.
+        """Evaluate the next batches, after the scan; return None when all are done.
 
         Returns their size in bytes, and the merge to make before the next step, if one is due.
         Skips segments that were trimmed meanwhile. Raises DamagedBatch.

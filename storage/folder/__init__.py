@@ -1,1 +1,1 @@
-"""A node's data folder: the marks that name its owner, and the checkpoint file."""
+"""A node's data folder: the files that identify its owner, and the checkpoint file."""

@@ -1,8 +1,8 @@
-"""The ballast: a file that holds room for a node's own writes while other files fill its disk.
+"""The ballast: a file that reserves space for a node's own writes when its disk fills up.
 
-Freeing space takes some: a trim has to be logged, and a checkpoint saved, before its files may go.
-A write that finds the disk full shortens the ballast and is repeated. That is safe, unlike after a
-failed fsync: the bytes are still in the caller's hands. The ballast shrinks in small steps, so a
+Freeing space needs space: a trim has to be logged, and a checkpoint saved, before files may be
+removed. A write that finds the disk full shortens the ballast and is retried. That is safe, unlike
+after a failed fsync: the caller still has the bytes. The ballast shrinks in small steps, so a
 program that keeps filling the disk gets little of it.
 """
 
@@ -61,7 +61,7 @@ class BallastFiles(FileSystemWrapper):
         """
         files, wanted = self._files, BYTES_MIN
         free = files.free_bytes(self._folder)
-        if reserve_bytes < free < reserve_bytes + NEAR_BYTES:  # a short disk has nothing to spare
+        if reserve_bytes < free < reserve_bytes + NEAR_BYTES:  # below the reserve, spare nothing
             wanted = max(wanted, min(reserve_bytes // RESERVE_SHARE, BYTES_MAX))
         checkpoint_bytes = _size(checkpoint.path_in(self._folder)) + deferred_bytes
         wanted += checkpoint_bytes // STEP_BYTES * STEP_BYTES
@@ -86,7 +86,7 @@ class BallastFiles(FileSystemWrapper):
             os.truncate(self._path, left)
 
     def _with_name(self, call: Callable[[], T]) -> T:
-        """Make a call that adds a name. One step is enough, unless the disk is out of inodes."""
+        """Run a call that creates a name. One retry is enough, unless the disk is out of inodes."""
         try:
             return call()
         except OSError as error:

@@ -1,4 +1,4 @@
-"""A checkpoint: one file, replaced as a whole, that says what is durable elsewhere and up to where.
+"""A checkpoint: one file, replaced atomically, that records how much of other files is durable.
 
     magic     8 bytes  "CUTECKP1"
     sections  each: length u64 | crc u32 | bytes
@@ -59,8 +59,8 @@ class SectionPlace:
 def save(files: FileSystem, folder: str, sections: Iterable[bytes]) -> None:
     """Replace the checkpoint in `folder` by one of `sections`, durable on return.
 
-    Everything that it calls durable must be so already. Each section is written before the next is
-    taken from `sections`. Raises OSError; either checkpoint may be the valid one then.
+    Everything that it records as durable must already be durable. Each section is written before
+    the next is taken from `sections`. Raises OSError; either checkpoint may be the valid one then.
     """
     with replacing(files, path_in(folder)) as file:
         _write(file, sections)

@@ -2,17 +2,17 @@
 
     lock         held as long as the node runs
     format       "cute-logger 1"
-    node         whose data this is, see node_mark.py
+    node         the owner's identity, see node_mark.py
     checkpoint   see checkpoint.py
-    ballast      room for the node's own writes on a full disk, see ballast.py
+    ballast      reserved space for the node's own writes on a full disk, see ballast.py
     wal/         the write-ahead log's segments
     streams/     a folder per stream: its 10-digit number
     *.damaged    damaged data, set aside until everything is fetched again
 
-A folder of another format or another node, or with data but without those marks, is refused: a node
-under another name would vote twice, and another format would read as nonsense. The disk id is drawn
-when the folder is made, and again when its data is set aside, so that peers can tell a node that
-lost its data from the one that voted and acknowledged.
+A folder of another format or another node, or with data but without the files `format` and `node`,
+is refused: a node under another name would vote twice, and another format would be misread. The
+disk id is generated when the folder is created, and again when its data is set aside, so that peers
+can tell a node that lost its data from the one that voted and acknowledged.
 """
 
 from __future__ import annotations
@@ -53,7 +53,12 @@ _HARMLESS_NAMES = frozenset({LOCK_NAME, NODE_NAME, BALLAST_NAME, "lost+found"})
 
 
 class DataFolder:
-    """A data folder whose lock this process holds, until `close`."""
+    """A data folder whose exclusive lock this process holds until `close`.
+
+    It owns the file `node`: the node, disk and cluster ids, and the repair and fence state. Each
+    change replaces that file atomically, and is durable on return. `open` finishes an interrupted
+    `set_aside`.
+    """
 
     def __init__(self, path: str, files: FileSystem, lock: Lock, mark: NodeMark) -> None:
         self.path = path
@@ -65,10 +70,10 @@ class DataFolder:
 
     @classmethod
     def open(cls, path: str, node_id: str, files: FileSystem = OS_FILES) -> DataFolder:
-        """Lock the folder `path` for node `node_id`; a new or empty one is claimed for good.
+        """Lock the folder `path` for node `node_id`; a new or empty one is claimed permanently.
 
         Raises FolderLocked if it is in use, WrongFormat if it is another version's, another node's
-        or no data folder at all, Damaged if it does not name its owner, OSError.
+        or not a data folder, Damaged if its owner cannot be read, OSError.
         """
         path = posixpath.normpath(path)
         files.make_folder(path)
@@ -92,7 +97,7 @@ class DataFolder:
 
     @property
     def disk_id(self) -> str:
-        """The random id that tells this folder's data from all other data of any node."""
+        """The random id that distinguishes this folder's data from all other data of any node."""
         return self._mark.disk_id
 
     incarnation = disk_id  # its name in 0.1.0 and 0.2.0
@@ -109,7 +114,7 @@ class DataFolder:
 
     @property
     def fence(self) -> Succession | None:
-        """The succession that has ended a cluster which this folder belongs or belonged to."""
+        """The record that this folder's current or former cluster was replaced, if any."""
         return self._mark.fence or None
 
     @property
@@ -118,7 +123,7 @@ class DataFolder:
         return self._mark.overruled or ()
 
     def keep_fence(self, fence: Succession) -> None:
-        """Note durably that this node's cluster was replaced. Blocks; raises OSError."""
+        """Record durably that this node's cluster was replaced. Blocks; raises OSError."""
         self._change(fence=fence)
 
     def overrule(self, cluster_id: str) -> None:
@@ -131,11 +136,11 @@ class DataFolder:
         return f"{self.streams_folder}/{number:010d}"
 
     def keep_cluster_id(self, cluster_id: str) -> None:
-        """Note durably which cluster this node belongs to. Blocks; raises OSError."""
+        """Record durably which cluster this node belongs to. Blocks; raises OSError."""
         self._change(cluster_id=cluster_id)
 
     def end_repair(self) -> None:
-        """Remove the data that was set aside, once the folder is whole. Blocks; raises OSError."""
+        """Remove the data that was set aside, once repair is complete. Blocks; raises OSError."""
         for name in _DATA_NAMES:
             self._remove(name + ASIDE_SUFFIX)
         self._files.sync_folder(self.path)
@@ -180,9 +185,9 @@ def set_aside(
 ) -> None:
     """Move the folder's damaged data out of the way, so that the node starts empty.
 
-    The first step gives the folder a new disk id, so that no peer takes the node for the one that
-    had the data. `*.damaged` stays until the node has fetched everything. With `cluster_id` the
-    folder passes to that cluster. Blocks; raises FolderLocked, WrongFormat, OSError.
+    The first step gives the folder a new disk id, so that no peer mistakes the node for the one
+    that had the data. `*.damaged` stays until the node has fetched everything. With `cluster_id`
+    the folder passes to that cluster. Blocks; raises FolderLocked, WrongFormat, OSError.
     """
     path = posixpath.normpath(path)
     lock = files.lock(f"{path}/{LOCK_NAME}")
@@ -193,7 +198,7 @@ def set_aside(
             cluster_id=cluster_id or _cluster_id(files, path, node_id),
             is_moving=True,
             is_repairing=True,
-            # A repair was under way: keep the first data set aside, not the partial copy.
+            # A repair was in progress: keep the first data set aside, not the partial copy.
             is_incomplete=any(name.endswith(ASIDE_SUFFIX) for name in files.listdir(path)),
         )
         _write_mark(files, path, mark)
@@ -214,7 +219,7 @@ def _cluster_id(files: FileSystem, path: str, node_id: str) -> str | None:
 
 
 def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
-    """Check the folder's marks, or write them if it is empty. Raises WrongFormat, Damaged."""
+    """Check `format` and `node`, or write them in an empty folder. Raises WrongFormat, Damaged."""
     if not files.exists(f"{path}/{FORMAT_NAME}"):
         _check_empty(files, path)
         mark = NodeMark(id=node_id, disk_id=_new_disk_id())
@@ -240,7 +245,7 @@ def _check_or_claim(files: FileSystem, path: str, node_id: str) -> NodeMark:
 
 
 def check_format(files: FileSystem, path: str) -> None:
-    """Raise WrongFormat for another format, Damaged if a data folder's `format` is garbled."""
+    """Raise WrongFormat for another format, Damaged if a data folder's `format` is corrupt."""
     found = read_small(files, f"{path}/{FORMAT_NAME}")
     if found != FORMAT_TEXT:
         is_ours = all(files.exists(f"{path}/{name}") for name in _DATA_FOLDERS)

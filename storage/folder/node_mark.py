@@ -1,10 +1,10 @@
-"""The file `node` of a data folder: whose data it is, and in which state.
+"""The file `node` of a data folder: the identity of its owner, and its state.
 
     {"format": 1, "id": …, "incarnation": …, …}    one line of JSON
     1a2b3c4d                                        its CRC-32C, in hexadecimal
 
-People can read it, and it has a checksum all the same: a disk id with one changed digit would be
-another voter.
+It is human-readable, but has a checksum: a disk id with one changed digit would identify another
+voter.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _Name: TypeAlias = Annotated[str, msgspec.Meta(max_length=64)]
 
 
 class Succession(msgspec.Struct, frozen=True):
-    """The replacement of a cluster by a new one that was made of one node's data."""
+    """The replacement of a cluster by a new one that was created from one node's data."""
 
     old_cluster_id: _Name
     new_cluster_id: _Name
@@ -43,7 +43,7 @@ class Succession(msgspec.Struct, frozen=True):
 class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     id: str
     disk_id: str = msgspec.field(name="incarnation")  # its name in files
-    """The random id that tells this folder's data from the node's earlier data."""
+    """The random id that distinguishes this folder's data from the node's earlier data."""
     cluster_id: str | None = None
     """The cluster this node belongs to, once that is known."""
     is_moving: bool = False
@@ -54,7 +54,7 @@ class NodeMark(msgspec.Struct, frozen=True, kw_only=True):
     """True if the data being set aside was itself fetched only in part: it is removed instead."""
     format: int = FORMAT
     fence: Succession | msgspec.UnsetType = msgspec.UNSET
-    """The succession that has ended this node's cluster, once the node has heard of it."""
+    """The record that this node's cluster was replaced, once the node has learned of it."""
     overruled: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     """Ids of the clusters that may not fence this node, by an operator's decision."""
 

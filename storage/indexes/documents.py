@@ -203,7 +203,7 @@ class _Msgpack(_Scanner):
         return found
 
     def _next(self) -> tuple[int, int]:
-        """Pass a container's head or a whole other item; return its kind and its length."""
+        """Skip a container's header, or all of any other item; return its kind and its length."""
         data, at = self._data, self._at
         try:
             kind, width, length = _FORMATS[data[at]]

@@ -1,9 +1,9 @@
 """The offsets that match a query, found from index entries alone.
 
 A query is *items* joined by OR; an item is *terms* joined by AND; a term is one secondary index and
-values joined by OR. The entries of one value are in order of offset, so an item's terms take turns:
-each seeks the furthest offset that another has reached, until all stand on the same one. The number
-of seeks follows the rarest term, however common the others are (Veldhuizen, "Leapfrog Triejoin",
+values joined by OR. The entries of one value are in order of offset, so an item's terms alternate:
+each seeks the furthest offset that another has reached, until all are at the same one. The number
+of seeks depends on the rarest term, however common the others are (Veldhuizen, "Leapfrog Triejoin",
 ICDT 2014).
 
 A *place* is an offset, negated in a search downward: so places always ascend.
@@ -40,7 +40,7 @@ class TreeView(NamedTuple):
 
     tree: ValueIndex
     through: int
-    """Offset below which the tree has the entries; `runs` go on from there."""
+    """Offset below which the tree has the entries; `runs` continue from there."""
     runs: Sequence[Run]
     end: int
     """Offset below which every record is covered."""
@@ -56,7 +56,7 @@ class Matched(NamedTuple):
     offsets: list[int]
     """The matches, in the order asked for."""
     rest: range
-    """The offsets that were not looked at."""
+    """The offsets that were not searched."""
 
 
 def find_matches(
@@ -125,7 +125,7 @@ class _Look:
         for keys in parts[::sign]:
             for key in keys:
                 place = sign * int.from_bytes(key[-OFFSET_SIZE:])
-                if first <= place < self.end:  # else the page is rotten
+                if first <= place < self.end:  # else the page is corrupt
                     first = place + 1
                     yield place
 
@@ -162,7 +162,7 @@ class _Term:
         self._look = look
         self._view = view
         self._heap = [(look.first - 1, value) for value in sorted(values)]
-        """The place at which each value stands."""
+        """The current place of each value."""
 
     def seek(self, first: int) -> int:
         """Return the first place from `first` on that has one of the values, else the end."""
@@ -182,7 +182,7 @@ def _leapfrog(
     """For each item, the place below which it matches nothing more."""
     reach = look.first
     while (reach := max(reach, heap[0][0])) < look.end:
-        # Not before the first place is decided: every call has to get further.
+        # Never stop before the first place is decided: every call must make progress.
         if len(found) == count_max or (look.seeks >= seeks_max and reach > look.first):
             return found, reach
         number, furthest = heap[0][1], reach

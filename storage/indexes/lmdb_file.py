@@ -1,4 +1,4 @@
-"""Checks of an LMDB file before it is mapped, and the mark of a back-fill beside it."""
+"""Checks of an LMDB file before it is mapped, and helpers for its back-fill marker file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def why_torn(path: str) -> str | None:
 
 
 def _length(head: bytes, position: int) -> int | None:
-    """Return the file length that the meta page at `position` implies; None if it is none."""
+    """Return the file length that the meta page at `position` implies; None if it is invalid."""
     body = head[position + 16 : position + 152]
     if len(body) < 136:
         return None
@@ -41,7 +41,7 @@ def _length(head: bytes, position: int) -> int | None:
 
 
 def boot() -> str:
-    """Return the machine's boot id; where there is none, a text that differs for each process."""
+    """Return the machine's boot id; where there is none, a string that differs for each process."""
     try:
         with open("/proc/sys/kernel/random/boot_id") as file:
             return file.read()

@@ -1,4 +1,4 @@
-"""A bound on the trees of secondary indexes that have their files open."""
+"""A limit on the number of secondary index trees that have their files open."""
 
 from __future__ import annotations
 

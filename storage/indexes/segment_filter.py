@@ -78,7 +78,7 @@ class SegmentFilter:
         self._capacity, self._room = self._capacity + capacity, capacity
 
     def __contains__(self, value: bytes) -> bool:
-        """Tell whether a record may have the value; False is certain."""
+        """Return whether a record may have the value; False is certain."""
         return any(value in layer for layer in self._layers)
 
     def save(self, path: str, identity: bytes) -> None:

@@ -1,4 +1,4 @@
-"""The check of a value tree sums up its entries and compares, because LMDB has no checksums.
+"""Verification of a value tree against a checksum of its entries, since LMDB has no checksums.
 
 The sum covers the entries below `through`, and is written in the same transactions as they are. It
 does not depend on their order, so a walk may take any time while entries are added above. Each

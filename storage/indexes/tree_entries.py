@@ -1,4 +1,4 @@
-"""The entries of a value tree in LMDB, and how they are walked over.
+"""The entries of a value tree in LMDB, and iteration over them.
 
     key    value as `values.encode` has it │ offset, u64 big-endian         LMDB's value is empty
 

@@ -7,16 +7,16 @@
   transaction with the entries, so it is never ahead of them.
 - The tree is derived: an entry is a hint, to be checked against its record. A tree that is missing,
   torn, of another format or another node is removed and rebuilt. LMDB has no checksums, so only a
-  walk over all entries notices rot inside a page: `entries` and `digest` are the sum of those below
-  `through` (`tree_check.py`).
+  walk over all entries detects corruption inside a page: `entries` and `digest` are the sum of
+  those below `through` (`tree_check.py`).
 - Entries are never deleted. `origin` tells whether records were removed since the tree was begun;
-  then a new tree takes its place (`replace_with`).
+  if so, a new tree replaces it (`replace_with`).
 - A commit syncs, except in a back-fill. Then the file `backfilling` holds the machine's boot id,
   and the tree is trusted only within that boot, while the kernel still has all its pages.
 
-`find` may be called while another thread writes. Readers take turns at one cursor, which the writer
-moves on to each commit. So a reader only reads mapped pages: to begin a transaction it would write
-to LMDB's lock file, which a frozen file system does not let it.
+`find` may be called while another thread writes. Readers share one cursor under a lock, and the
+writer moves it to each new commit. So a reader only reads mapped pages: to begin a transaction it
+would write to LMDB's lock file, which blocks on a frozen file system.
 
 Trees that share an `OpenTrees` are *suspended* when others need their descriptors: the files are
 closed, and the next use opens them again. A back-fill's commits are synced before that.
@@ -96,7 +96,12 @@ class _Snapshot(NamedTuple):
 
 
 class ValueIndex:
-    """A secondary index that maps values to the offsets of their records; `open` makes one."""
+    """A secondary index that maps values to the offsets of their records. Create it with `open`.
+
+    It owns one LMDB environment, and a read snapshot of the last commit. Entries, `through` and the
+    checksum change in one transaction. Readers may run concurrently with one writer. A thread that
+    needs both locks takes `_writing` before `_reading`.
+    """
 
     def __init__(
         self, folder: str, identity: bytes, origin: Origin, trees: OpenTrees, *, durable: bool
@@ -113,9 +118,9 @@ class ValueIndex:
         self._snapshot: _Snapshot | None = None
         """The last commit, for readers; None while the tree is closed."""
         self._reading = threading.Lock()
-        """Lock of whoever uses or replaces `_snapshot`, or replaces the map."""
+        """Lock held to use or replace `_snapshot`, or to replace the map."""
         self._writing = threading.Lock()
-        """Lock of whoever uses `_env` without `_reading`."""
+        """Lock held to use `_env` without `_reading`."""
         self._trees = trees
         self._is_suspended = False
         self._is_unsynced = False
@@ -219,8 +224,8 @@ class ValueIndex:
             if self._is_unsynced and not may_sync:
                 return False
             if self._snapshot is not None:
-                with suppress(lmdb.Error):  # the tree stays closed, and its owner builds it anew
-                    if self._is_unsynced:  # a later descriptor may not hear of a failed write
+                with suppress(lmdb.Error):  # the tree stays closed, and its owner rebuilds it
+                    if self._is_unsynced:  # a later descriptor may not report a failed write
                         self._env.sync(True)
                     self._is_suspended = True
                 self._snapshot, self._is_unsynced = None, False
@@ -231,7 +236,7 @@ class ValueIndex:
     def _resume(self, *, may_sync: bool) -> None:
         """Open the files of a suspended tree; the caller holds `_reading`. Raises BadIndex.
 
-        The tree is closed for good unless the files are as they were left.
+        The tree is closed permanently if the files have changed.
         """
         self._trees.make_room(may_sync=may_sync)
         try:
@@ -405,7 +410,7 @@ class ValueIndex:
                 self._trees.use(self)
             yield (None, 0) if self._snapshot is None else self._snapshot[1:]
         except lmdb.Error as error:
-            if waits:  # a transaction that has met a bad page refuses all others too
+            if waits:  # a transaction that has hit a bad page fails all later reads too
                 with _translating_errors():
                     self._renew_snapshot()
             raise _failure(error) from error

@@ -7,9 +7,9 @@ that has nothing there, an array or object there, or NaN. What the other fields 
 (`documents.py`), and of duplicate members the last counts. Nothing that a client can send raises.
 
 An *array source* gives a record many values: `header:NAME[]` the elements of a header that is a
-JSON array, and `*` in a pointer every element of the array at that place. What is no array counts
-as an array of one, so that a condition does not overlook it. A header named `NAME[]` and a member
-named `*` count too, as they did before there were array sources.
+JSON array, and `*` in a pointer every element of the array at that path. A value that is not an
+array counts as an array of one, so that a condition does not overlook it. A header named `NAME[]`
+and a member named `*` count too, as they did before there were array sources.
 
 A placeholder for a record that cannot be decoded (`batches/kafka.py`) has the value UNKNOWN in
 every source. No search asks for it, and every condition does: such a record may match anything.
@@ -18,12 +18,13 @@ Values are ordered null < false < true < numbers < texts. Numbers are compared e
 their size and type; texts (msgpack's binary too) byte by byte. In an index a value is
 
     null, false, true   one byte: 1, 2, 3
-    number              4 │ float64, order-preserving, 8 │ what is missing to the exact integer
+    number              4 │ float64, order-preserving, 8 │ difference to the exact integer
     text                5 │ bytes, 00 as 00 ff │ 00 00
     UNKNOWN             one byte: 6
 
-and `memcmp` orders these like the values. A text is cut to TEXT_BYTES_MAX, and an integer beyond
-float64's range to infinity: a search that meets a cut value compares the record itself.
+and `memcmp` orders these like the values. A text is truncated to TEXT_BYTES_MAX, and an integer
+beyond float64's range to infinity: a search that finds a truncated value compares the record
+itself.
 """
 
 from __future__ import annotations
@@ -112,7 +113,7 @@ class _LargeArray(Collection[Value]):
 
 
 class Source(NamedTuple):
-    """The place of a record's indexed values, as functions that extract such values."""
+    """The location of a record's indexed values, as functions that extract such values."""
 
     values: Find
     """A function that returns a record's values: one at most, unless `is_array`."""
@@ -126,7 +127,7 @@ class Source(NamedTuple):
 
     @property
     def escapes(self) -> tuple[bytes, ...]:
-        """Bytes of which a batch has some if it spells a text in another way than its needle."""
+        """Byte strings, one of which occurs in any batch that encodes a text unlike its needle."""
         if self.is_json:
             return (b"\\",)
         return (b"\\", b'"b64"') if self.is_array else ()  # a header list may use base64
@@ -279,7 +280,7 @@ def _place(part: str) -> int | None:
 
 
 def _document(data: bytes, parts: list[str]) -> Any:
-    """Decode a value, or at least what `parts` can reach. Raises ValueError if it is no document.
+    """Decode a value, or at least what `parts` can reach. Raises ValueError for a non-document.
 
     Where a strict decoder succeeds the scanner finds the same, so the result does not depend on how
     much of the stack is left for the decoder.
@@ -333,7 +334,7 @@ def encode(value: Value) -> bytes:
 
 
 def is_cut(value: Value) -> bool:
-    """Tell whether a value is so large that others may have the same bytes in an index."""
+    """Return whether a value is so large that others may have the same bytes in an index."""
     if value.rank == NUMBER:
         return math.isinf(_nearest(value.exact))
     # A text is cut one byte earlier if an escaped zero byte follows.

@@ -1,1 +1,1 @@
-"""Read a stopped node's files and say what is wrong with them; change nothing."""
+"""Read-only inspection of a stopped node's files."""

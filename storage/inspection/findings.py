@@ -9,7 +9,7 @@ from ..errors import CorruptBatch, Damaged
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A place in a file that is not as a clean stop leaves it."""
+    """A location in a file that differs from what a clean shutdown leaves."""
 
     path: str
     position: int
@@ -18,9 +18,9 @@ class Finding:
     is_damage: bool = True
     """True if known-durable bytes are bad or gone; False for a crash's harmless remains."""
     offset: int | None = None
-    """The offset of the record that is due there, in a stream's file."""
+    """The offset of the record expected there, in a stream's file."""
     index: int | None = None
-    """The Raft index of the entry that is due there, in the write-ahead log."""
+    """The Raft index of the entry expected there, in the write-ahead log."""
 
     @classmethod
     def of(cls, error: Damaged | CorruptBatch, path: str, *, index: int | None = None) -> Finding:

@@ -55,7 +55,7 @@ class LogScan:
     ) -> Iterator[PlacedBatch | Finding]:
         """Yield the batches of the next segment, up to the first bad one.
 
-        A fault at a position below `known_durable` is damage, a later one the remains of a crash.
+        An error at a position below `known_durable` is damage, a later one the remains of a crash.
         For a compacted segment, `seam` says what the next segment's first batch carries.
         """
         if self.next_offset not in (None, base_offset):
@@ -124,15 +124,15 @@ class LogScan:
 
 
 class IndexCheck:
-    """A comparison of an offset index with its segment's batches, which it is shown in order."""
+    """A comparison of an offset index with its segment's batches, passed to `show` in order."""
 
     def __init__(self, files: FileSystem, path: str, base_offset: int) -> None:
-        """Read the index file. A missing one is no fault: an offset index is built when needed."""
+        """Read the index file. A missing one is not an error: it is built when needed."""
         self.path = path
         self.fault: str | None = None
         """The reason why the index does not fit the batches, once one is found."""
         self.position = 0
-        """The position of that fault in the index file."""
+        """The position of that error in the index file."""
         self._base_offset = base_offset
         self._number = 0
         try:

@@ -38,15 +38,15 @@ class StoppedFolder:
         self.mark: NodeMark | None = None
         """The contents of the file `node`; None if it cannot be read."""
         self.findings: list[Finding] = []
-        """Faults of the files `node` and `format`, and remarks on data that was set aside."""
+        """Errors in the files `node` and `format`, and remarks on data that was set aside."""
         self._held = held
 
     @classmethod
     def open(cls, path: str, files: FileSystem = READ_ONLY_FILES) -> StoppedFolder:
-        """Lock the folder and read its marks.
+        """Lock the folder and read the files `format` and `node`.
 
-        Raises FolderLocked while a node runs on it, WrongFormat if it is another version's or no
-        data folder at all, OSError.
+        Raises FolderLocked while a node runs on it, WrongFormat if it is another version's or not a
+        data folder, OSError.
         """
         path = posixpath.normpath(path)
         if not files.exists(f"{path}/{FORMAT_NAME}"):

@@ -1,7 +1,7 @@
 """The scan of a stopped node's write-ahead log yields every frame, and changes nothing.
 
-Recovery reads only the segments it needs, and cuts a torn end; this scan reads all of them, and
-goes on past damage. Both use `wal/replay.py`, which tells a torn end from damage.
+Recovery reads only the segments it needs, and truncates a torn end; this scan reads all of them,
+and continues past damage. Both use `wal/replay.py`, which tells a torn end from damage.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The chain of a log: each batch carries the digest of the batch before it as its `chain`.
+"""The hash chain of a log: each batch carries the digest of the batch before it as its `chain`.
 
 Compaction removes batches that others are chained to. So where a compacted segment ends, at a
 *seam*, the next batch carries the `bridge` digest that a checkpoint keeps for that segment
@@ -58,6 +58,6 @@ class Chain:
         return known.seam.digest if known is not None and known.seam is not None else None
 
     def is_seam(self, offset: int) -> bool:
-        """Tell whether a compacted segment ends at `offset`."""
+        """Return whether a compacted segment ends at `offset`."""
         known = self._segments.sealed.ending_at(offset)
         return known is not None and known.generation > 0

@@ -1,6 +1,6 @@
 """A log: the consecutive segments of one folder.
 
-- Offsets are dense: a batch is only taken at the log end offset.
+- Offsets are dense: a batch is only accepted at the log end offset.
 - All segments but the last are sealed: appends never change them. Compaction replaces some by one
   with fewer records at the same offsets.
 - A trim removes whole segments only, so a log may begin in the middle of its first one. The newest
@@ -41,7 +41,12 @@ _PIECE_BYTES = 256 * 1024
 
 
 class Log:
-    """An append-only sequence of batches on disk; `open` makes one."""
+    """An append-only sequence of batches on disk. Create it with `open`.
+
+    It owns the segments of one folder, the log start and end offsets, and the digest of the last
+    batch. Offsets have no gaps, appends are durable only after `sync`, and after a failed write
+    further reads and writes raise `Poisoned`. Not thread-safe.
+    """
 
     compact: ClassVar[Callable[..., int]]  # `compaction/compact.py` puts its function here
 
@@ -80,15 +85,16 @@ class Log:
         """Open the log in `folder`, or create one. Blocks.
 
         With `vouched`, the known-durable state that an earlier `sync` returned, the log is exactly
-        that: unlisted segments are removed and longer files cut. Only the end of the last segment
-        is read. Raises Damaged if a file is missing or too short, or if the last batch cannot be
-        read. With `on_damage` such a log opens all the same, for repair, and the callback is told:
-        missing bytes count as damaged, and the newest batch may be unknown until the next append.
+        that: unlisted segments are removed and longer files truncated. Only the end of the last
+        segment is read. Raises Damaged if a file is missing or too short, or if the last batch
+        cannot be read. With `on_damage` such a log opens anyway, for repair, and the damage is
+        passed to the callback: missing bytes count as damaged, and the newest batch may be unknown
+        until the next append.
 
         Without `vouched` the log is what the files hold. It begins where its first segment does: a
         trim into the middle of that one is forgotten. The last segment is walked and a torn tail is
-        cut; raises Damaged if a good batch follows a bad one. Such a log syncs a segment before it
-        begins the next, so only its last segment can be torn.
+        truncated; raises Damaged if a good batch follows a bad one. Such a log syncs a segment
+        before it begins the next, so only its last segment can be torn.
 
         Sealed segments are checked when they are read. Some stay open, in `idle` if the logs of one
         thread share it.
@@ -145,7 +151,7 @@ class Log:
             self._drop_trimmed()
 
     def append_records(self, records: Sequence[Record], *, timestamp: int) -> Batch:
-        """Write `records` as one batch taken at `timestamp` (ms since the epoch), and return it."""
+        """Write `records` as one batch with `timestamp` (ms since the epoch), and return it."""
         assert self.last_batch is not None or not self.size_bytes, "the newest batch is damaged"
         own = [timestamp if record.timestamp is None else record.timestamp for record in records]
         batch = build_batch(
@@ -162,8 +168,8 @@ class Log:
     def roll(self, *, begins: bool = False) -> None:
         """Seal the active segment; the next batch begins a new one, or with `begins` this call.
 
-        Without `begins` nothing on disk records the roll: a log reopened before the next batch goes
-        on in its last segment.
+        Without `begins` nothing on disk records the roll: a log reopened before the next batch
+        continues in its last segment.
         """
         self._check()
         with self._writing():
@@ -297,7 +303,7 @@ class Log:
         segment and a partial last one are ignored, and intact ones are not rewritten. Returns the
         last batch and the number of bytes written.
 
-        Raises BadCopy unless the batches fit: whole, without a gap, and chained to their
+        Raises BadCopy unless the batches fit: complete, without a gap, and chained to their
         neighbours; DamagedBatch if there is damage before them, or if the disk refuses the write
         and the damage stays; OffsetOutOfRange; OSError if they cannot be made durable.
         """
@@ -344,7 +350,8 @@ class Log:
     def swap(self, new: SealedSegment, *, settles: bool = False) -> None:
         """Replace segments by their compacted one; the old files stay until `remove_trimmed`.
 
-        One that `settles` a link leaves cursors valid: a link is one batch, so none lies inside.
+        With `settles` it materializes a link, and cursors stay valid: a link is one batch, so none
+        lies inside.
         """
         self._check()
         assert new.seam is not None, "only a compacted segment may replace others"
@@ -406,7 +413,7 @@ class Log:
 
     @contextmanager
     def _writing(self) -> Iterator[None]:
-        """Poison the log if the block fails: after a write cut short its files are unknown."""
+        """Poison the log if the block fails: after a partial write its state is unknown."""
         try:
             yield
         except BaseException as error:

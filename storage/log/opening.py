@@ -40,7 +40,7 @@ def find(segments: SegmentList) -> tuple[int, int]:
     there = segment_names(files.listdir(folder))
     names = without_replaced(files, folder, there, interval)
     segments.remove_others(names)
-    # What an earlier process wrote may be nowhere but in the page cache.
+    # What an earlier process wrote may exist only in the page cache.
     segments.note_names_changed()
     if not names:
         return 0, 0
@@ -55,8 +55,8 @@ def take_known_durable(
 ) -> tuple[int, int]:
     """List the known-durable segments, remove all others; return the log start and end offset.
 
-    Raises Damaged. With `on_damage` a short file is filled with zeros instead, and the callback is
-    told where the damage begins.
+    Raises Damaged. With `on_damage` a short file is filled with zeros instead, and the callback
+    receives the start of the damage.
     """
     segments.unsynced_max = _CHECKPOINTED_UNSYNCED_MAX
     files, folder, names = segments.files, segments.folder, known_durable.names()

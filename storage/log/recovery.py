@@ -1,13 +1,14 @@
-"""Recovery of a log decides what its files hold, when it is opened, and cuts a torn tail.
+"""Recovery of a log at open: determine what its files hold, and truncate a torn tail.
 
 With a checkpoint (`cut_to_known_durable`), everything beyond its lengths is dropped, and nothing
 within them may be missing. Without (`recover_last`), only the last segment can be torn, since a
 stand-alone log syncs a segment before it begins the next; that one is walked from its beginning.
 
-In that walk a bad batch with no good one after it is a torn tail: never synced, so it is cut. A bad
-batch with a good one after it is damage: nothing is cut. The good one is searched for byte by byte,
-because the bad one's size cannot be trusted. A torn batch may carry whole batches inside its
-records (a log kept in a log), so a batch found counts only if its offset could follow here.
+In that walk a bad batch with no good one after it is a torn tail: never synced, so it is truncated.
+A bad batch with a good one after it is damage: nothing is truncated. The good one is searched for
+byte by byte, because the bad one's size cannot be trusted. A torn batch may carry whole batches
+inside its records (a log kept in a log), so a batch found counts only if its offset could follow
+here.
 """
 
 from __future__ import annotations
@@ -44,8 +45,8 @@ def without_replaced(
 ) -> list[SegmentName]:
     """Return the segments of a stand-alone log, without those that compaction has replaced.
 
-    A compacted segment gets its name only when it is whole and durable, so the name alone makes it
-    count. Raises Damaged if it is not whole all the same.
+    A compacted segment gets its name only when it is complete and durable, so the name alone
+    commits it. Raises Damaged if it is incomplete anyway.
     """
     ranges = [
         (name, _end_offset(files, folder, name, interval)) for name in names if name.generation
@@ -89,11 +90,11 @@ def cut_to_known_durable(
     *,
     fills: bool,
 ) -> list[int]:
-    """Cut each store to its known-durable length; return the base offsets of those filled.
+    """Truncate each store to its known-durable length; return the base offsets of those filled.
 
-    If a store is missing or too short, raises Damaged before anything is cut, or, with `fills`,
-    pads it with zeros, which are damage like any other. Nothing is synced: after a power loss the
-    checkpoint is the same, and so is the cut.
+    If a store is missing or too short, raises Damaged before anything is truncated, or, with
+    `fills`, pads it with zeros, which are damage like any other. Nothing is synced: after a power
+    loss the checkpoint is the same, and so is the truncation.
     """
     others, filled = [], []
     for name, size in segments:
@@ -121,7 +122,7 @@ def cut_to_known_durable(
 def recover_last(files: FileSystem, folder: str, name: SegmentName, interval: int) -> Segment:
     """Open the last segment of a stand-alone log, without its torn tail if it has one.
 
-    Raises Damaged if a good batch follows a bad one; nothing is cut then.
+    Raises Damaged if a good batch follows a bad one; nothing is truncated then.
     """
     store = Store.open(files, store_path(folder, *name), is_durable=False)
     try:
@@ -157,13 +158,13 @@ def _find_good(store: Store, position: int, due_offset: int) -> int | None:
             if _follows(store, candidate, due_offset, candidate - position):
                 return candidate
             mark = chunk.find(_MARK, mark + 1)
-        # The next chunk begins early enough to hold a mark that this one holds half of.
+        # The next chunk begins early enough to include a marker that straddles the boundary.
         start += max(1, len(chunk) - _MARK_POSITION - len(_MARK) + 1)
     return None
 
 
 def _follows(store: Store, position: int, due_offset: int, distance: int) -> bool:
-    """Tell whether a good batch at `position` could follow `distance` unreadable bytes.
+    """Return whether a good batch at `position` could follow `distance` unreadable bytes.
 
     A record takes more than a byte, so those bytes held fewer than `distance` offsets.
     """

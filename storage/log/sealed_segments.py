@@ -33,7 +33,12 @@ class SealedSegment(NamedTuple):
 
 
 class SealedSegments:
-    """A log's sealed segments, ascending and without a gap."""
+    """A log's sealed segments, ascending and without a gap.
+
+    It keeps their offsets and sizes, and opens a segment on demand. A segment with unsynced bytes
+    stays open here until it is synced; after that it belongs to the shared `IdleSegments`. Dropping
+    or replacing a segment closes it, but does not remove its files.
+    """
 
     def __init__(
         self, files: FileSystem, folder: str, interval_bytes: int, idle: IdleSegments
@@ -59,7 +64,7 @@ class SealedSegments:
         return self._known.copy()
 
     def note(self, segment: SealedSegment) -> None:
-        """Take note of a durable segment found at open; ascending calls only."""
+        """Record a durable segment found at open; ascending calls only."""
         self._known.append(segment)
         self.size_bytes += segment.size
 

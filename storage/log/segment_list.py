@@ -20,7 +20,12 @@ from .state import Compacted, LogConfig
 
 
 class SegmentList:
-    """The segments of one log; empty until `opening.py` fills it."""
+    """The sealed segments and the active segment of one log; empty until `opening.py` fills it.
+
+    It decides when to start a new segment, and tracks the unsynced folders and the files that await
+    removal. Segments are contiguous, only the active one is appended to, and at most `unsynced_max`
+    sealed ones are unsynced.
+    """
 
     def __init__(
         self, folder: str, config: LogConfig, files: FileSystem, idle: IdleSegments
@@ -29,7 +34,7 @@ class SegmentList:
         self.files = files
         self.interval_bytes = config.index_interval_bytes
         self.bytes_max = config.segment_bytes_max
-        """The size limit of a segment: it is sealed when the next batch would pass this."""
+        """The size limit of a segment: it is sealed when the next batch would exceed this."""
         self.sealed = SealedSegments(files, folder, config.index_interval_bytes, idle)
         self.active: Segment | None = None
         self.unsynced_max = 0
@@ -90,7 +95,7 @@ class SegmentList:
         return segment, count
 
     def _segment_for(self, batch: Batch) -> Segment:
-        """Return the segment that `batch` goes into, a new one if it would pass the limit."""
+        """Return the segment that `batch` goes into, a new one if it would exceed the limit."""
         if self.active is not None and self._fitting(self.active, [batch]):
             return self.active
         return self.begin(batch.base_offset)

@@ -1,4 +1,4 @@
-"""The settings of a log (`LogConfig`), and what it holds as a checkpoint keeps it (`LogState`)."""
+"""The settings of a log (`LogConfig`), and its state as stored in a checkpoint (`LogState`)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Verifying a log: checksums, offsets, and the chain of digests, which reads do not check."""
+"""Verifying a log: checksums, offsets, and the hash chain, which reads do not check."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from .log import Log
 
 
 class VerifyCursor(NamedTuple):
-    """The offset at which verification goes on, and what is known of the batch before it."""
+    """The offset at which verification continues, and what is known of the batch before it."""
 
     offset: int = 0
     last_offset: int | None = None
@@ -17,7 +17,7 @@ class VerifyCursor(NamedTuple):
     digest: bytes | None = None
     """The `chain` that the next batch has to carry; None if unknown."""
     swaps: int = 0
-    """`Log.swaps` when the cursor was made: after a compaction the batches may be others."""
+    """`Log.swaps` when the cursor was made: after a compaction the batches may differ."""
 
 
 def verify(log: Log, at: VerifyCursor, bytes_max: int) -> tuple[VerifyCursor, int]:

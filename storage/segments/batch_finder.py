@@ -2,7 +2,7 @@
 
 A hint is an index entry. It is right if the batch at its position begins at its offset. Otherwise
 either the hint is wrong or the store is damaged right there. A walk from the previous hint decides:
-batches lie without a gap, so it reaches the hint's offset at the hint's position, or shows that the
+batches are contiguous, so it reaches the hint's offset at the hint's position, or shows that the
 hint is wrong. A wrong index is rebuilt, which costs only time; damage needs another copy.
 """
 
@@ -24,7 +24,11 @@ T = TypeVar("T")
 
 
 class BatchFinder:
-    """A finder of batches in one segment's store, which also repairs the offset index."""
+    """A finder of batches in one segment's store, which also repairs the offset index.
+
+    It only reads the store. No index entry is trusted until the batch at its position confirms it,
+    so a wrong index causes a rebuild, never a wrong result.
+    """
 
     def __init__(self, store: Store, index: OffsetIndex, base_offset: int, interval: int) -> None:
         self._store = store
@@ -44,7 +48,7 @@ class BatchFinder:
         return self._guided(lambda: self._index.find_position(position), step)
 
     def hop_to(self, offset: int) -> Batch | None:
-        """Return the batch that holds `offset`, and check no other; None if anything is amiss."""
+        """Return the batch that holds `offset`, and check no other; None on any inconsistency."""
         relative_offset, start, end = self._index.around(offset - self._base_offset)
         length = (self._store.size if end is None else end) - start
         if length > self._interval_bytes + BATCH_BYTES_MAX:  # hints are missing
@@ -107,7 +111,7 @@ class BatchFinder:
         return walk
 
     def damaged(self, error: CorruptBatch, offset: int) -> DamagedBatch:
-        """Return the DamagedBatch for `error` in the batch that is due at `offset`."""
+        """Return the DamagedBatch for `error` in the batch expected at `offset`."""
         return DamagedBatch(
             self._store.path,
             error.position,
@@ -134,18 +138,18 @@ class BatchFinder:
             try:
                 return step(hint)
             except DamagedBatch as damage:
-                # A fault beyond the hinted batch cannot be the hint's.
+                # An error beyond the hinted batch cannot be caused by the hint.
                 if hint == START or damage.position > hint.position or self._is_right(hint):
                     raise
             self._correct_index(hint)
 
     def _is_right(self, hint: IndexEntry) -> bool:
-        """Tell whether a batch is due where `hint` says. Raises DamagedBatch for earlier damage."""
+        """Return whether a batch should begin at `hint`. Raises DamagedBatch for earlier damage."""
         walk = self._approach(hint, lambda walk: walk.position >= hint.position)
         return (walk.next_offset - self._base_offset, walk.position) == hint
 
     def _approach(self, goal: IndexEntry, is_reached: Callable[[Walk], bool]) -> Walk:
-        """Walk from the nearest right hint before `goal`."""
+        """Walk from the nearest correct hint before `goal`."""
         entries = [
             entry
             for entry in self._index.entries()

@@ -51,7 +51,11 @@ START = IndexEntry(0, 0)
 
 
 class OffsetIndex:
-    """A sparse map from relative offset to position."""
+    """A sparse map from relative offset to position, held in memory and saved to one file.
+
+    Entries ascend in both offset and position. The file may lag behind memory, and no descriptor
+    stays open between calls.
+    """
 
     def __init__(self, files: FileSystem, path: str, interval_bytes: int) -> None:
         """Begin an index that has no file yet."""
@@ -70,7 +74,7 @@ class OffsetIndex:
     def open(
         cls, files: FileSystem, path: str, interval_bytes: int, *, store_size: int
     ) -> OffsetIndex:
-        """Load the entries below `store_size`; none, and a `doubt`, if the file makes no sense."""
+        """Load the entries below `store_size`; none, and a `doubt`, if the file is invalid."""
         index = cls(files, path, interval_bytes)
         if files.exists(path):
             index.doubt = index._load(store_size)
@@ -110,7 +114,7 @@ class OffsetIndex:
         return unpack_entry(self._entries[number - 1]) if number else START
 
     def add(self, relative_offset: int, position: int) -> None:
-        """Take note of a batch, if the last entry is an interval away; ascending calls only."""
+        """Record a batch, if the last entry is an interval away; ascending calls only."""
         if position - self.last().position >= self._interval_bytes:
             self._entries.append(pack_entry(relative_offset, position))
 
@@ -149,7 +153,7 @@ class OffsetIndex:
         self.save()
 
     def _load(self, store_size: int) -> str | None:
-        """Read the entries below `store_size`; return why the file cannot be right, if so."""
+        """Read the entries below `store_size`; return why the file is invalid, if it is."""
         self._has_excess = True
         with closing(self._files.open(self.path)) as file:
             size = file.size()

@@ -1,8 +1,8 @@
 """A segment: a store of batches from a base offset on, and the indexes that find them.
 
-- Batches lie without a gap: each begins at the offset where the one before it ended, the first one
-  at the segment's base offset.
-- The offset index holds only hints. A read that a wrong one misleads rebuilds it and reads again.
+- Batches are contiguous: each begins at the offset where the one before it ended, the first one at
+  the segment's base offset.
+- The offset index holds only hints. A read that finds a wrong one rebuilds the index and retries.
 - Every read checks the batches that it returns, however often they were read before.
 - A batch is written again only where it was damaged, and with the bytes it had.
 """
@@ -24,7 +24,12 @@ from .walk import Walk
 
 
 class Segment:
-    """An open segment."""
+    """An open segment, which owns its store, offset index and time index.
+
+    The store is the source of truth, and both indexes can be rebuilt from it. `next_offset`, `last`
+    and `last_digest` describe its end; if that cannot be read, `damage` is set until it is
+    repaired.
+    """
 
     def __init__(
         self,
@@ -245,7 +250,7 @@ class Segment:
         due_offset = self.base_offset + hint.relative_offset
         found: list[Batch] = []
         room = bytes_max
-        # From a hint it is less than an interval to the batch wanted, which ends before the next
+        # From a hint it is less than an interval to the requested batch, which ends before the next
         # hint: the first chunk holds this batch, and all the others that fit into bytes_max.
         chunk_bytes = max(max(bytes_max, 0) + self._interval_bytes, self._finder.stride(hint))
         try:

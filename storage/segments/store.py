@@ -1,8 +1,8 @@
 """The store of a segment: batches end to end in one file, nothing between or around them.
 
-A store grows at its end, is cut only by recovery, and overwritten only where it is damaged. Every
-read checks: a `Batch` from here had the right checksum at that moment. The segment checks that the
-batches belong here (base offsets without a gap).
+A store grows at its end, is truncated only by recovery, and overwritten only where it is damaged.
+Every batch read is verified: a `Batch` from here had the right checksum at that moment. The segment
+checks that the batches belong here (base offsets without a gap).
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Store:
         self._doubtful_size = 0 if is_known_durable else size
         """The length of the prefix that can be read, but whose fsync may have failed."""
         self._is_known_durable = is_known_durable
-        """True if all bytes were written for sure: unreadable ones are damage, not a torn tail."""
+        """True if all bytes are known durable: unreadable ones are damage, not a torn tail."""
 
     @classmethod
     def create(cls, files: FileSystem, path: str) -> Store:
@@ -108,7 +108,7 @@ class Store:
             position += end
 
     def sync(self) -> None:
-        """Make everything appended and cut so far durable."""
+        """Make everything appended and truncated so far durable."""
         if self._is_dirty:
             write_again(self._file, 0, min(self._doubtful_size, self.size))
             self._file.sync()

@@ -5,8 +5,8 @@ timestamps do not, so a bisection finds the last entry after which the first rec
 time must lie.
 
 Released builds, and growing segments, note a batch's `max_timestamp`, although its newest record
-may be older (`Batch.newest_timestamp`). Such an entry is still true, and leads to too early a
-place.
+may be older (`Batch.newest_timestamp`). Such an entry is still true, and only makes a search start
+too early.
 
 A growing segment has its entries in memory; sealing writes them, little-endian:
 
@@ -77,7 +77,7 @@ class TimeIndex:
         return len(self._before)
 
     def add(self, relative_offset: int, position: int, max_timestamp: int) -> None:
-        """Take note of a batch; in the order of their positions."""
+        """Record a batch; in the order of their positions."""
         last = unpack_entry(self._entries[-1]).position if self._entries else 0
         if position - last >= self._interval_bytes:
             self._before.append(self.max_timestamp)

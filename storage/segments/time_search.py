@@ -22,7 +22,11 @@ class _LedAstray(Exception):
 
 
 class TimeSearch:
-    """The search by time in one segment, growing or sealed."""
+    """The search by time in one segment, growing or sealed.
+
+    It owns the segment's time index, which is loaded or built on first use, and saved only while
+    the segment is not growing.
+    """
 
     def __init__(
         self,
@@ -48,7 +52,7 @@ class TimeSearch:
         self._grows = True
 
     def add(self, position: int, batch: Batch) -> None:
-        """Take note of a batch that was appended."""
+        """Record a batch that was appended."""
         self._grows = True
         if self._index is not None and self._index.is_loaded:
             self._index = None
@@ -118,7 +122,7 @@ class TimeSearch:
         try:
             index.save(self._files, self._path, digest)
         except OSError as error:
-            # It can be built again, and a full disk is no reason to stop.
+            # It can be built again, and a full disk is not a reason to stop.
             if error.errno != errno.ENOSPC:
                 raise
 

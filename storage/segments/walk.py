@@ -25,7 +25,7 @@ class Walk:
         self._noted_position = start.position
 
     def run(self, store: Store) -> None:
-        """Go to the end of the store, or raise CorruptBatch with the walk standing before it."""
+        """Go to the end of the store, or stop at a bad batch and raise CorruptBatch."""
         for batches in store.scan(self.position, _CHUNK_BYTES):
             for batch in batches:
                 self._step(store, batch)

@@ -16,7 +16,7 @@ from .segment import segment_path
 
 @dataclass(frozen=True, slots=True)
 class ColdRead:
-    """A read planned by the Wal's loop, to be called on any thread, beside flushes and other reads.
+    """A read planned by the Wal's loop, to be called on any thread, even during flushes and reads.
 
     All it reads was durable when it was planned, and segments only grow; so it returns the entries
     as they were then, even if they have been truncated or rewritten since.

@@ -42,7 +42,7 @@ class EntryCache:
             self.append(entry)
 
     def truncate(self, from_index: int) -> None:
-        """Drop the entries from `from_index` on; if that lies below `first`, go on from there."""
+        """Drop the entries from `from_index` on; if that lies below `first`, restart from there."""
         keep = from_index - self.first
         if keep <= 0:
             self.reset(from_index)

@@ -1,4 +1,4 @@
-"""The frame: the one unit of which write-ahead log segments consist.
+"""Frames: the units of which write-ahead log segments consist.
 
     position  size  field
     0         4     crc       CRC-32C of bytes 4 … 40 and of the payload
@@ -15,9 +15,9 @@
                               HARD_STATE: the vote in UTF-8, empty if there is none
                     padding   zeros up to a multiple of 8; nothing covers them, nothing reads them
 
-All numbers are little-endian. The seed tells a frame of this file from bytes that only look like
-one: a payload that is a copy of a log, or remains of another file. No client knows it, so none can
-write a frame into a record.
+All numbers are little-endian. The seed distinguishes a frame of this file from bytes that only look
+like one: a payload that is a copy of a log, or remains of another file. No client knows it, so none
+can write a frame into a record.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ class WalFrameReader:
         self._window_position = position
 
     def next(self) -> WalFrame | None:
-        """Return the frame at `position` and move past it; None if there is no sound one."""
+        """Return the frame at `position` and move past it; None if there is no valid one."""
         start = self._place(FRAME_HEADER_SIZE)
         if start is None:
             return None
@@ -187,7 +187,7 @@ class WalFrameReader:
         """Return the entries `index`, `index + 1` … of one term that begin at `position`.
 
         Also returns some of their locations, as `WalFrameEncoder.add_entries` does. Moves past
-        them; stops at the window's end or at any other frame, which is then for `next` to judge.
+        them; stops at the window's end or at any other frame, which `next` then has to validate.
         """
         entries: list[Entry] = []
         locations: list[Location] = []
@@ -232,7 +232,7 @@ class WalFrameReader:
 
 
 def find_durable_mark(file: File, seed: int, position: int, size: int) -> int | None:
-    """Return the position of a later frame that calls the byte at `position` durable, if any.
+    """Return the position of a later frame that marks the byte at `position` as durable, if any.
 
     With such a frame a bad one at `position` is damage; without, it is a torn write.
     """

@@ -1,4 +1,4 @@
-"""The image of the write-ahead log is what its segment files say, up to a position in the newest.
+"""The image of the write-ahead log: the state in its segment files, up to a given position.
 
 The Wal keeps one for what it has flushed, recovery builds one frame by frame, and the header of
 each new segment carries one: so the newest header and the frames after it describe the whole log.
@@ -116,7 +116,7 @@ class Image:
         self.position = end_position
 
     def forget_before(self, sequence: int) -> None:
-        """Take note that the files older than `sequence` are gone, or about to go."""
+        """Record that the files older than `sequence` are gone, or about to go."""
         self.oldest = sequence
         self.extents.forget_before(sequence)
         if self.base_index < self.extents.first - 1:

@@ -1,4 +1,4 @@
-"""A bounded cache of sparse positions of entries in segment files, least recently used out."""
+"""A bounded LRU cache of sparse positions of entries in segment files."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Recovery of the write-ahead log at a node's start: read what is there, cut a torn end.
+"""Recovery of the write-ahead log at startup: read the segments, and truncate a torn end.
 
-- The newest segment may end in a torn write: what a crash left of the last flush. That is cut off.
-  Damage raises `Damaged`, and nothing is cut. `replay.py` tells one from the other.
+- The newest segment may end in a torn write: what a crash left of the last flush. That is
+  truncated. Damage raises `Damaged`, and nothing is truncated. `replay.py` tells one from the
+  other.
 - Reading begins in the newest segment whose predecessors hold only entries that the checkpoint
   covers; older files are not touched until their entries are read.
 """
@@ -24,7 +25,7 @@ _logger = logging.getLogger(__name__)
 
 
 class Recovery:
-    """One reading of a folder of segments, oldest frame first."""
+    """One pass over a folder of segments, oldest frame first."""
 
     def __init__(
         self,
@@ -85,7 +86,8 @@ class Recovery:
                 file.truncate(position)
                 facts = {"path": segment.path, "position": position, "cut_bytes": torn_bytes}
                 _logger.info("truncated the end of the write-ahead log", extra=facts)
-            # No frame calls these bytes durable, and the last process may have died of their fsync.
+            # No frame marks these bytes as durable, and their fsync may have failed in the last
+            # process.
             write_again(file, replay.known_durable, position)
             file.sync()
             self._files.sync_folder(self._folder)

@@ -1,11 +1,11 @@
-"""Replay of one segment file: its frames in order, and a verdict on the bytes after them.
+"""Replay of one segment file: its frames in order, and a classification of the bytes after them.
 
-Recovery and inspection both read a segment through this module, so what one of them calls torn or
-damaged the other does, too.
+Recovery and inspection both read a segment through this module, so they agree on what is torn and
+what is damaged.
 
 - *Damaged* bytes were durable and are bad. That is any fault in a sealed segment, since the next
-  header says how long it was; and in the newest segment a bad frame that a later frame calls
-  durable, or a sound frame that cannot follow its predecessor.
+  header says how long it was; and in the newest segment a bad frame that a later frame marks as
+  durable, or a valid frame that cannot follow its predecessor.
 - *Torn* bytes are all others after the last frame of the newest segment: the remains of the last
   write, zeros that were written ahead, and the contents of a reused file.
 """
@@ -57,7 +57,7 @@ def open_segment(files: FileSystem, folder: str, sequence: int) -> WalSegment:
 
 
 class Replay:
-    """One pass over the frames of a segment, which are taken into an image of the log."""
+    """One pass over the frames of a segment, which are applied to an image of the log."""
 
     def __init__(
         self, file: File, segment: WalSegment, image: Image, behind: WalSegment | None
@@ -70,7 +70,7 @@ class Replay:
         self._end = file.size() if behind is None else behind.header.previous_bytes
         self._reader = WalFrameReader(file, segment.seed, position=segment.header_end)
         self._stray: WalFrame | None = None
-        """A sound frame that cannot stand where it does."""
+        """A valid frame that cannot follow its predecessor."""
         image.begin_segment(segment.header.sequence, segment.header_end)
 
     @property

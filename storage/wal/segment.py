@@ -54,7 +54,7 @@ class SegmentHeader(msgspec.Struct, frozen=True, array_like=True, forbid_unknown
     """(first index, sequence, position, end position) of each extent."""
 
     def is_sound(self) -> bool:
-        """Tell whether runs and extents cover the entries, in order, and in earlier files."""
+        """Return whether runs and extents cover the entries, in order, and in earlier files."""
         firsts = [first for first, *_ in self.extents]
         return (
             _ascend([first for first, _ in self.runs])
@@ -99,7 +99,7 @@ def list_segments(files: FileSystem, folder: str) -> list[int]:
 
 
 def remove_unfinished(files: FileSystem, folder: str) -> None:
-    """Remove what a crash left of a segment that had no name yet."""
+    """Remove what a crash left of a segment that was not yet renamed."""
     for name in files.listdir(folder):
         if name.endswith(_NEW_SUFFIX):
             files.remove(f"{folder}/{name}")
@@ -108,7 +108,7 @@ def remove_unfinished(files: FileSystem, folder: str) -> None:
 def give_up(
     files: FileSystem, folder: str, sequences: Sequence[int], spares_max: int = SPARES_MAX
 ) -> None:
-    """Drop segments, oldest first: after a crash, recovery takes the files above a gap for the log.
+    """Drop segments, oldest first: after a crash, recovery treats the files above a gap as the log.
 
     Up to `spares_max` dropped files stay, to be overwritten.
     """
@@ -209,7 +209,7 @@ class WalWriter:
         return cls(files, folder, file, header.sequence, seed, encoder.position)
 
     def roll(self, header: SegmentHeader) -> None:
-        """Go on in a new file; the old one is durable already."""
+        """Continue in a new file; the old one is durable already."""
         new = self.create(self._files, self._folder, header)
         self._file.truncate(self.position)
         self._file.close()
@@ -233,7 +233,7 @@ class WalWriter:
         self.position = end
 
     def close(self) -> None:
-        """Cut the file to its frames and close it. Closing twice is allowed."""
+        """Truncate the file to its frames and close it. Closing twice is allowed."""
         if self._is_closed:
             return
         self._is_closed = True

@@ -7,11 +7,12 @@ is handed out as callables (`Flush.run`, `load`, `drop_before`) for a worker thr
     begin_flush → flush.run() → end_flush  one write and one fdatasync for all of that;
                                            `durable_lsn`, `durable_index`
 
-- Truncation is a frame, not a cut: of two entries with one index the later frame counts.
+- Truncation writes a frame and does not shorten a file: of two entries with the same index, the
+  later frame counts.
 - Between flushes an image of what the files say is kept; entries that are not in it are in memory.
 - Memory holds the newest entries up to `cache_bytes_max` and all that is not durable yet.
 - After a failed flush nothing can be flushed again (Rebello et al., "Can Applications Recover from
-  fsync Failures?", USENIX ATC 2020): what reached the disk is unknown. The process has to end.
+  fsync Failures?", USENIX ATC 2020): what reached the disk is unknown. The process has to exit.
 """
 
 from __future__ import annotations
@@ -38,7 +39,12 @@ MiB = 1024 * 1024
 
 
 class Wal:
-    """A write-ahead log; `open` makes one. Its attributes are read-only."""
+    """A write-ahead log. Create it with `open`; its attributes are read-only.
+
+    It owns the segment writer, the buffer of unflushed changes, the entry cache and Raft's hard
+    state. Entry indexes are consecutive, at most one flush is in flight, and an entry stays in
+    memory until it is durable. `durable_index` never exceeds `last_index`.
+    """
 
     def __init__(
         self,
@@ -97,10 +103,10 @@ class Wal:
     ) -> Wal:
         """Open or create the log in `folder`, whose entries up to `after` a checkpoint covers.
 
-        Cuts off a torn end. A log that ends below `after`, or has another term there than
-        `after_term`, is older than the checkpoint or has diverged from it: it is emptied, and goes
-        on after `after`. On return everything found is durable. Blocks: reads the segments that may
-        hold entry `after + 1` and later ones.
+        Truncates a torn end. A log that ends below `after`, or has another term there than
+        `after_term`, is older than the checkpoint or has diverged from it: it is emptied, and
+        continues after `after`. On return everything found is durable. Blocks: reads the segments
+        that may hold entry `after + 1` and later ones.
 
         Raises Damaged if durable bytes are bad, or if entries after `after` are missing; OSError.
         """
@@ -140,7 +146,7 @@ class Wal:
             self._reset(after, after_term)
 
     def _reset(self, index: int, term: int) -> None:
-        """Drop all entries and go on after entry `index` of `term`, which a checkpoint covers."""
+        """Drop all entries and continue after the checkpointed entry `index` of `term`."""
         self._cache.reset(index + 1)
         self._runs = TermRuns([(index, term)])
         self._base_index = self.last_index = self.durable_index = index
@@ -199,7 +205,8 @@ class Wal:
         self._cache.truncate(from_index)
         self._runs.truncate(from_index)
         self.last_index = from_index - 1
-        # At once, also for the flush in flight: entries written again count with their own flush.
+        # Lower these now, also for the flush in flight: rewritten entries become durable only with
+        # their own flush.
         self.durable_index = min(self.durable_index, self.last_index)
         self._untouched_index = min(self._untouched_index, self.last_index)
         self._change(Truncate(from_index))
@@ -214,8 +221,8 @@ class Wal:
     def vouch(self) -> None:
         """Have the next flush write a frame that marks all earlier ones as known durable.
 
-        Recovery takes a bad frame at the log's end for a torn write unless a later frame calls it
-        durable. A log that is idle for a while should end with such a frame.
+        Recovery treats a bad frame at the log's end as a torn write unless a later frame marks it
+        as durable. A log that is idle for a while should end with such a frame.
         """
         self.set_hard_state(self.term, self.vote)
 
@@ -267,7 +274,7 @@ class Wal:
         return flush
 
     def end_flush(self, flush: Flush) -> None:
-        """Take note that `flush.run` has returned. Raises Poisoned if it raised."""
+        """Record that `flush.run` has returned. Raises Poisoned if it raised."""
         self._check_writer()
         assert flush is self._in_flight
         flush.show(self._image)

@@ -1,8 +1,8 @@
 """The coordinator of all consumer groups, which is the Raft leader.
 
-A node that begins to lead takes the groups over from their replicated rosters, and gives each
-member a whole session. Below feature level 6 there are no rosters: members join again at each new
-leader, and the groups are written as they are when the level rises.
+A new leader loads the groups from their replicated metadata (`Roster`), and gives each member a
+full session timeout. Below feature level 6 group metadata is not replicated: members rejoin at each
+new leader, and the groups' current state is written when the level is raised.
 """
 
 from __future__ import annotations
@@ -33,19 +33,26 @@ MEMBERS_BYTES_MAX: Final = LIMITS["kafka_members"].most
 GROUPS_MAX: Final = LIMITS["kafka_groups"].most
 """Limit of groups; at the limit, empty ones are forgotten."""
 _WATCH_S: Final = 0.1
-"""Interval of the check whether this node leads, and whether rosters are to be written."""
+"""Interval of the check whether this node leads, and has group metadata to write."""
 _SAVE_S: Final = 10.0
 
 
 class Coordinator:
+    """The leader's in-memory consumer groups, and the writing of their metadata to the log.
+
+    The groups belong to one Raft term. When leadership changes, waiting requests are refused and
+    all groups are dropped; a leader reloads them once it has applied all earlier commits. The
+    number of groups and the memory of their members are bounded.
+    """
+
     def __init__(self, context: Context) -> None:
         self._context = context
         self._groups: dict[str, Group] = {}
         self.room = Budget("members of groups", MEMBERS_BYTES_MAX)
         self._term: int | None = None
-        """The term in which the groups were taken over; None while this node does not lead."""
+        """The term in which the groups were loaded; None while this node does not lead."""
         self._unsaved: set[str] = set()
-        """Names of the groups whose rosters may have changes that nobody waits for."""
+        """Names of the groups that may have unsaved changes for which no request is waiting."""
         self._saving: asyncio.Task[None] | None = None
         self._watch = asyncio.get_running_loop().call_later(_WATCH_S, self._look)
 
@@ -67,7 +74,7 @@ class Coordinator:
         return group is not None and group.state != EMPTY
 
     def find(self, name: str) -> Group:
-        """Return a group, a new one if there is none. Raises Refusal."""
+        """Return a group, creating it if necessary. Raises Refusal."""
         self.check_leading()
         if name not in self._groups:
             if len(self._groups) >= GROUPS_MAX:
@@ -106,14 +113,14 @@ class Coordinator:
     async def committer(
         self, name: str, claimed: Committer, *, is_transactional: bool = False
     ) -> Committer | None:
-        """Return the member for apply to judge a commit by; None below feature level 6.
+        """Return the member that apply validates a commit against; None below feature level 6.
 
         Raises Refusal if the member's partitions may be another member's by now, and what `save`
         raises.
         """
         group, is_replicated = self.find(name), self.is_replicated
         if not is_replicated and group.generation == 0:
-            return None  # after a failover, former members may commit what they did
+            return None  # after a failover, former members may commit their progress
         if claimed.generation >= 0 or group.members or group.has_former_member:
             member = group.current_member(claimed.member, claimed.instance, claimed.generation)
             # As in Kafka, a transaction need not wait for the assignment: the next owner of its
@@ -126,10 +133,10 @@ class Coordinator:
         await self.save(group)
         return claimed if is_replicated else None
 
-    # ---- rosters
+    # ---- group metadata
 
     async def save(self, group: Group) -> None:
-        """Return once the log has the group's roster. Raises Refusal, ReplicationError."""
+        """Return once the group's metadata is in the log. Raises Refusal, ReplicationError."""
         if self.is_replicated:
             await group.draft.save(partial(self._write, group))
 
@@ -151,12 +158,12 @@ class Coordinator:
             if error.retriable and self._groups.get(group.name) is group:
                 self._unsaved.add(group.name)
         except (Refusal, Problem):
-            pass  # the group is the next leader's
+            pass  # the next leader owns the group
 
     # ---- leadership
 
     def check_leading(self) -> None:
-        """Raise Refusal unless this node leads, Problem while it recovers; take groups over."""
+        """Load the groups in a new term. Raises Refusal on a follower, Problem during recovery."""
         replica = self._context.live_replica()
         term = replica.status.term if replica.writes.knows_all() else None
         if term != self._term:
@@ -172,8 +179,10 @@ class Coordinator:
             self._drop(name)
 
     def _look(self) -> None:
-        """Follow leadership without a request, so that sessions begin and waiting members hear of a
-        move; and write the rosters that changed without one.
+        """Check leadership periodically, and save the group metadata that no request is saving.
+
+        This starts session timers, and notifies waiting members of a leader change, without a
+        request.
         """
         loop = asyncio.get_running_loop()
         self._watch = loop.call_later(_WATCH_S, self._look)

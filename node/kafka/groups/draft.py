@@ -1,4 +1,4 @@
-"""A group's roster on its way into the log."""
+"""Changes to a group's metadata that have yet to be written to the log."""
 
 from __future__ import annotations
 
@@ -11,15 +11,15 @@ from cute_logger.replication.model.rosters import MemberRow, Roster
 
 
 class Draft:
-    """The roster that the log is to have. Changes that come during a write share the next one."""
+    """A group's latest metadata. Changes made during a write are batched into the next one."""
 
     def __init__(self, saved: Roster | None, on_change: Callable[[], None]) -> None:
         self._on_change = on_change
         self._head = saved or Roster()
-        """The roster's fields other than its members."""
+        """The metadata other than the members."""
         self.rows = dict(self._head.members)
         self._saved = saved
-        """The roster that the log has last; None if it has none, or a write's fate is unknown."""
+        """The metadata last written; None if there is none, or a write's outcome is unknown."""
         self._changes = self._saved_changes = 0
         self._saving = asyncio.Lock()
 
@@ -32,22 +32,22 @@ class Draft:
         return self._saved_changes == self._changes
 
     def put(self, roster: Roster) -> None:
-        """Take the result of a rebalance."""
+        """Record the result of a rebalance."""
         self._head, self.rows = roster, dict(roster.members)
         self._changed()
 
     def remove(self, member_id: str) -> None:
-        """Remove a member, which makes a rebalance due."""
+        """Remove a member, which requires a rebalance."""
         if self.rows.pop(member_id, None) is not None:
             self._head = replace(self._head, is_stable=False)
             self._changed()
 
     def succeed(self, member_id: str, row: MemberRow, *, goes_on: bool) -> None:
-        """Put a restarted static member in its predecessor's place."""
+        """Replace a static member with its restarted instance."""
         former = self.rows.pop(member_id, None)
         if former is None:
             return
-        # Unless it goes on, its new protocols are not agreed with the others in the roster.
+        # If a rebalance follows, the other members have not agreed on its new protocols yet.
         self.rows[row.id] = row if goes_on else replace(former, id=row.id)
         head = self._head
         leader = row.id if head.leader == member_id else head.leader
@@ -59,7 +59,7 @@ class Draft:
         self._on_change()
 
     async def save(self, write: Callable[[Roster, Roster | None], Awaitable[None]]) -> None:
-        """Return once all changes are applied; `write` gets the new and the old roster."""
+        """Return once all changes are applied; `write` gets the new and the old metadata."""
         wanted = self._changes
         if self.is_saved:
             return

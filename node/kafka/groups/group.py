@@ -5,12 +5,12 @@
       └───nobody──────┼──┘                                              │                       │
                       └──────────── a member comes, goes, or changes ───┴───────────────────────┘
 
-A member that is silent for longer than its session is gone. One with an instance id is *static*: it
-comes back under that name within its session, and nobody has to stop for it.
+A member is removed when its session times out. One with an instance id is *static*: it can rejoin
+under that id within its session timeout without causing a rebalance.
 
-Each assignment, each member that goes and each static member that is replaced changes the group's
-roster (`draft.py`), from which the next Raft leader goes on. Sessions, promised ids and waiting
-requests are only here: a rebalance that a failover interrupts begins again.
+Each assignment, removed member and replaced static member changes the group metadata (`draft.py`),
+from which the next Raft leader continues. Sessions, pending member ids and waiting requests are
+only in memory: a rebalance that a failover interrupts starts again.
 """
 
 from __future__ import annotations
@@ -49,12 +49,19 @@ _TYPE_CHARS_MAX: Final = 255
 INITIAL_DELAY_S: Final = 0.1
 """Time that the first member waits for others."""
 FORMER_MEMBER_S: Final = 10.0
-"""Time for which a commit from outside is taken for that of a member from before a restore."""
+"""Time during which a non-member's commit is attributed to a member from before a restore."""
 
 
 class Group:
+    """One consumer group's members, generation and rebalance state, with their timers.
+
+    A member has at most one waiting request. The generation increases with each completed join
+    phase. Members, pending member ids and assignments are charged to the coordinator's memory
+    budget until they are removed. Changes that must survive a failover are recorded in `draft`.
+    """
+
     def __init__(self, name: str, room: Budget, draft: Draft, roster: Roster) -> None:
-        """Go on from `roster`, with a whole session for each member."""
+        """Continue from `roster`, with a full session timeout for each member."""
         self.name = name
         self._room = room
         self.draft = draft
@@ -96,7 +103,7 @@ class Group:
     def promise(self, client: str, session_s: float) -> str:
         """Return an id for a new member to join with. Raises Problem `throttled`.
 
-        If this answer is lost, no member is left behind.
+        If this response is lost, no orphaned member remains.
         """
         self._room.take(MEMBER_BYTES)
         member_id = f"{client}-{uuid.uuid4()}"
@@ -113,12 +120,12 @@ class Group:
         self._room.give_back(MEMBER_BYTES)
 
     def join(self, row: MemberRow, protocol_type: str, *, may_skip: bool) -> asyncio.Future[Values]:
-        """Add or update a member; return its future answer. Raises Refusal, Problem `throttled`.
+        """Add or update a member; return its future response. Raises Refusal, Problem `throttled`.
 
         `may_skip`: the client can be told that it leads and need not assign (KIP-814).
         """
         if not self.generation and row.id not in (*self.members, *self._promised):
-            row = replace(row, id="")  # the id is from a Raft leader that kept no roster
+            row = replace(row, id="")  # the id is from a Raft leader that stored no group metadata
         known = self._known(row)
         self._check_protocols(row, known, protocol_type)
         self._room.take(row.size)
@@ -139,7 +146,7 @@ class Group:
             member.tell(self._joined(member))
         elif goes_on and may_skip:  # as leader it watches all members' topics for new partitions
             member.tell(self._joined(member) | {"skips_assignment": True})
-        elif goes_on:  # a group's leader that is told its former id does not assign anew
+        elif goes_on:  # a group's leader that is told its former id does not reassign
             member.tell(self._joined(member) | {"leader": leader, "members": []})
         self.heard(member)
         self._check_joined()
@@ -170,9 +177,9 @@ class Group:
 
     @property
     def has_former_member(self) -> bool:
-        """Whether a member has just called, though nobody has joined: it is from before a restore.
+        """Whether a member from before a restore has just called, although none has joined.
 
-        aiokafka then commits its position as an outsider, which would skip the new records below.
+        aiokafka then commits its position as a non-member, which would skip the new records below.
         """
         return not self.generation and time.monotonic() - self._stranger_at < FORMER_MEMBER_S
 
@@ -200,7 +207,7 @@ class Group:
             raise Refusal(INCONSISTENT_GROUP_PROTOCOL, "the members have no protocol in common")
 
     def _goes_on(self, known: Member, row: MemberRow) -> bool:
-        """Return whether a join needs no rebalance: its answer was lost, or it has restarted."""
+        """Return whether a join needs no rebalance: its response was lost, or it has restarted."""
         if row.id:
             is_due = self.state == JOINING or (self.state == STABLE and known.id == self.leader)
             return known.row.protocols == row.protocols and not is_due
@@ -219,7 +226,7 @@ class Group:
         is_other = known.id != member.id
         known.tell(Refusal(FENCED_INSTANCE_ID if is_other else UNKNOWN_MEMBER_ID, "rejoined"))
         member.row = replace(member.row, assignment=known.row.assignment)
-        known.row = replace(known.row, assignment=b"")  # its room goes with it
+        known.row = replace(known.row, assignment=b"")  # its budget moves with it
         self._release(known)
         if is_other:
             self.draft.succeed(known.id, member.row, goes_on=goes_on)
@@ -293,7 +300,7 @@ class Group:
             self.heard(member)
 
     def _joined(self, member: Member) -> Values:
-        """Return the answer to JoinGroup. Only the group's leader gets the members."""
+        """Return the response to JoinGroup. Only the group's leader gets the members."""
         assert self.protocol is not None
         told = [
             {
@@ -314,7 +321,7 @@ class Group:
         }
 
     def sync(self, member: Member, assignments: dict[str, bytes]) -> asyncio.Future[Values]:
-        """Return the future answer to SyncGroup: the member's assignment.
+        """Return the future response to SyncGroup: the member's assignment.
 
         Raises Refusal, Problem `throttled`.
         """

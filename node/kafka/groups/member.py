@@ -27,10 +27,10 @@ class Member:
     row: MemberRow
     """The member as its last JoinGroup described it; its id is empty before the first join."""
     answer: asyncio.Future[Values] | None = None
-    """The pending answer to its JoinGroup or SyncGroup."""
+    """The pending response to its JoinGroup or SyncGroup."""
     silence: asyncio.TimerHandle | None = None
     is_unheard: bool = False
-    """Whether it is known from the roster alone: it has sent nothing to this Raft leader."""
+    """Whether it is known only from group metadata, and has sent nothing to this Raft leader."""
 
     @property
     def id(self) -> str:
@@ -51,7 +51,7 @@ class Member:
         return self.is_unheard and is_alike and _KAFKAJS in row.protocols
 
     def tell(self, answer: Values | Refusal) -> None:
-        """Answer the request that waits, if one does."""
+        """Respond to the member's waiting request, if any."""
         if self.answer is None or self.answer.done():
             return
         if isinstance(answer, Refusal):
@@ -61,10 +61,10 @@ class Member:
 
 
 def topics_of(row: MemberRow, protocol: str | None) -> set[str] | None:
-    """Return the topics that a consumer subscribes to; None if its metadata does not tell."""
+    """Return the topics that a consumer subscribes to; None if its metadata is malformed."""
     reader = Reader(row.protocols.get(protocol or "", b""))
     try:
-        reader.number(_VERSION)  # every version goes on with the topics
+        reader.number(_VERSION)  # in every version the topics come next
         return set(_TOPICS.read(reader) or ())
     except MalformedRequest:
         return None

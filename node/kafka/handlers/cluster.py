@@ -55,7 +55,7 @@ async def metadata(call: Call) -> Values:
     """Describe brokers, leader and topics; create missing topics if the client asks for that."""
     broker, wanted = call.broker, call.fields["topics"]
     await broker.know_leader()
-    await reset_if_fenced(call)  # a node that has just started may have heard of it meanwhile
+    await reset_if_fenced(call)  # a node that has just started may have been fenced meanwhile
     if wanted is None or (not wanted and call.version == 0):
         names = broker.topics.names()
         wanted = [{"name": name} for name in names if call.caller.may("read", stream=name)]

@@ -1,6 +1,6 @@
 """Fetch: stored batches, converted where Kafka's clients did not write them.
 
-A Fetch waits for more records only while no other request waits behind it.
+A Fetch waits for more records only while no other request is queued after it.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ _PARTITION_WEIGHT: Final = 1 * KiB
 async def fetch(call: Call) -> Values:
     """Return once there are `bytes_min` bytes, an error, or the wait is over.
 
-    An empty answer is always right, and the client asks again. So the wait also ends for a request
-    behind it, such as a heartbeat, which must not wait for records.
+    An empty response is always valid, and the client asks again. So the wait also ends when another
+    request is queued, such as a heartbeat, which must not wait for records.
     """
     context, bytes_min = call.broker.context, call.fields["bytes_min"]
     loop = asyncio.get_running_loop()
@@ -129,7 +129,7 @@ class _Reading:
         self.ends[stream] = result.high_watermark
         answer |= _bounds_of(result)
         if result.batches:
-            with suppress(Problem):  # no room: as if nothing were there yet, so it is read again
+            with suppress(Problem):  # over budget: return no records, so they are read again
                 answer["records"] = await self._records(found, result.batches, offset, bytes_max)
 
     async def _records(
@@ -198,7 +198,7 @@ def _convert(
     """Convert records from `offset` on, up to `bytes_max`.
 
     As in Kafka, only the first batch of a response (`is_first`) may exceed the limit, so that the
-    client makes progress. It is whole unless this node has decompressed it.
+    client makes progress. It is returned in full unless this node has decompressed it.
     """
     parts: list[Buffer] = []
     room, scanned_bytes = bytes_max, 0

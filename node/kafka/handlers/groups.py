@@ -18,10 +18,10 @@ _DEAD = "Dead"
 
 
 async def find_coordinator(call: Call) -> Values:
-    """Name the Raft leader, which coordinates every group."""
+    """Return the Raft leader, which coordinates every group."""
     broker = call.broker
     found: list[Values] = []
-    # A node that is starting answers too: a closed connection ends aiokafka's producer.
+    # A node that is starting responds too: a closed connection stops aiokafka's producer.
     with suppress(Problem, ReplicationError):
         await broker.know_leader()
         cluster = broker.cluster

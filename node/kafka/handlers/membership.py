@@ -28,7 +28,7 @@ _S_MAX: Final = 1800
 _PROMISES_SINCE: Final = 4
 """First version of JoinGroup in which a member gets its id before it joins."""
 _SKIPS_SINCE: Final = 9
-"""First version of JoinGroup whose answer can tell a group's leader not to assign."""
+"""First version of JoinGroup whose response can tell a group's leader not to assign."""
 _MANY_SINCE: Final = 3
 """First version of LeaveGroup that names several members."""
 
@@ -36,7 +36,7 @@ _Handler = Callable[[Call], Awaitable[Values]]
 
 
 def _or_refused(handler: _Handler) -> _Handler:
-    """Wrap a handler so that an exception becomes the answer's `error`."""
+    """Wrap a handler so that an exception becomes the response's `error`."""
 
     @wraps(handler)
     async def handle(call: Call) -> Values:

@@ -48,9 +48,9 @@ async def each_partition(
     *,
     is_fresh: bool = False,
 ) -> list[Values]:
-    """Return the answer of `handle`, or an error code, for each partition that the request names.
+    """Return the response of `handle`, or an error code, for each partition that the request names.
 
-    With `is_fresh`, first wait until this node has all that was acknowledged so far.
+    With `is_fresh`, first wait until this node has applied all acknowledged writes.
     """
     refused = await _why_stale(call) if is_fresh else None
 
@@ -75,7 +75,7 @@ async def each_partition(
 
 
 async def _why_stale(call: Call) -> Exception | None:
-    """Wait until this node has all that was acknowledged so far; return why it cannot."""
+    """Wait until this node has applied all acknowledged writes; return the error if that fails."""
     try:
         call.broker.check_leading()
         await call.broker.context.live_replica().reads.barrier(timeout_s=_TIMEOUT_S)

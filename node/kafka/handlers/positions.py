@@ -172,7 +172,7 @@ def _known(call: Call, group: str) -> dict[tuple[str, int], Values]:
 
 
 async def offset_delete(call: Call) -> Values:
-    """Forget positions of a group, except in topics that its members subscribe to."""
+    """Delete a group's offsets, except in topics that its members subscribe to."""
     name, groups = call.fields["group"], call.broker.context.live_replica().groups
     try:
         call.check("admin", group=name)

@@ -1,4 +1,4 @@
-"""Produce: batches are appended as they came, and several requests may be under way."""
+"""Produce: batches are appended as received, and several requests may be in flight."""
 
 from __future__ import annotations
 
@@ -37,11 +37,11 @@ from ..protocol.errors import (
 from ..protocol.fields import Values
 
 ACKS: Final = (-1, 0, 1)
-"""Accepted values of `acks`. All wait for the disks of a majority; 0 gets no answer."""
+"""Accepted values of `acks`. All wait for an fsync on a majority; 0 gets no response."""
 _SLICE_BATCHES: Final = 500
 """Batches of one request that are queued between two yields to the event loop."""
 _PAUSE_S: Final = 0.2
-"""Delay of the answer to a throttled client, which slows down its retries."""
+"""Delay of the response to a throttled client, which slows down its retries."""
 
 
 async def produce(call: Call) -> Outcome:
@@ -82,7 +82,7 @@ async def _append(
     append = await _checked(call, stream, batch)
     answer["log_start_offset"] = replica.reads.find(stream).log_start_offset
     if append.keyless:
-        # Only apply refuses it: it may repeat a batch from before the topic was compacted.
+        # Only apply refuses it: it may duplicate a batch from before the topic was compacted.
         answer["keyless"] = []
         if produced.names_left:
             async with call.broker.context.unpacking:
@@ -117,7 +117,7 @@ async def _append(
 
 
 def _enter(call: Call, stream: str, data: memoryview, answer: Values) -> Sent | None:
-    """Note an idempotent producer's batch, ahead of any refusal; return the one that it follows."""
+    """Register an idempotent producer's batch before any refusal; return its predecessor."""
     if len(data) < KAFKA_HEADER_SIZE:
         return None
     batch, before = header_of(data), None
@@ -127,7 +127,7 @@ def _enter(call: Call, stream: str, data: memoryview, answer: Values) -> Sent | 
 
 
 async def _refused(call: Call, topic: str, partition: Values, error: Exception) -> Exception:
-    """Have the batch's transaction fail, if it belongs to one; return the error for the client."""
+    """Fail the batch's transaction, if it belongs to one; return the error for the client."""
     name, data = call.fields["transactional_id"], partition["records"]
     if name is None or len(data) < KAFKA_HEADER_SIZE or not call.caller.may("write", group=name):
         return error
@@ -141,8 +141,8 @@ async def _refused(call: Call, topic: str, partition: Values, error: Exception) 
         transactions = call.broker.transactions_of(holder)
         await transactions.refuse(holder, [part], refusal, call.timeout_s, is_final=is_whole)
     except (Refusal, Problem, ReplicationError) as instead:
-        # The transaction's own failure, or why the refusal was not noted: then the client sends the
-        # batch again, and is refused where that is noted.
+        # Either the transaction had already failed, or the refusal could not be recorded. In the
+        # second case the client retries the batch, and is refused by a node that can record it.
         return instead
     return error
 
@@ -168,7 +168,7 @@ async def _checked(call: Call, stream: str, batch: KafkaBatch) -> Append:
 
 
 class _Produced:
-    """The answer to a Produce, collected until the last batch has its outcome."""
+    """The response to a Produce, collected until the last batch has its outcome."""
 
     def __init__(self, call: Call) -> None:
         self.topics: list[Values] = []

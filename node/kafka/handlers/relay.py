@@ -19,7 +19,7 @@ _TIMEOUT_S: Final = 5.0
 
 
 async def ask_leader(call: Call, message: Message) -> Values | None:
-    """Forward the request with the client's own token; return the leader's answer, None if none."""
+    """Forward the request with the client's own token; return the leader's response, if any."""
     context = call.broker.context
     url = context.live_replica().status.leader_http
     if url is None or call.client == _NAME:

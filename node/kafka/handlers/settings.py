@@ -107,7 +107,7 @@ def _parsed(
 
 
 def _members(listed: object) -> list[str]:
-    """Return the words of a list with commas, each once."""
+    """Return the distinct items of a comma-separated list."""
     return list(dict.fromkeys(filter(None, map(str.strip, str(listed or "").split(",")))))
 
 

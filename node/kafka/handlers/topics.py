@@ -47,7 +47,7 @@ async def create_partitions(call: Call) -> Values:
 async def _each(
     call: Call, topics: list[Values], handle: Callable[[Call, Values], Awaitable[Values]]
 ) -> list[Values]:
-    """Return the answer of `handle`, or an error, for each topic."""
+    """Return the response of `handle`, or an error, for each topic."""
     answers = []
     for topic in topics:
         answer = {"name": topic["name"], "id": topic.get("id", NO_ID)}
@@ -70,7 +70,7 @@ async def _create(call: Call, topic: Values) -> Values:
     voters, replicas = len(call.broker.cluster.voters), topic["replica_count"]
     given = {setting["name"]: setting["value"] for setting in topic["settings"]}
     config = config_of(given, voters)
-    if config["immutable"]:  # nobody can take that back
+    if config["immutable"]:  # this cannot be undone
         call.caller.check("admin")
     count = topic["partition_count"]
     if count == -1:

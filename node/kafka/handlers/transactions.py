@@ -52,8 +52,11 @@ _ABORTABLE: Final[Mapping[int, int]] = MappingProxyType(
         TOPIC_AUTHORIZATION_FAILED: GROUP_AUTHORIZATION_FAILED,
     }
 )
-"""Replacements for errors of TxnOffsetCommit: on a key most clients give up the producer, on its
-value only the transaction."""
+"""Substitutes for TxnOffsetCommit errors.
+
+Most clients treat each key as fatal to the producer, and its value as fatal only to the
+transaction.
+"""
 
 
 async def init_producer_id(call: Call) -> Values:
@@ -89,8 +92,8 @@ async def init_producer_id(call: Call) -> Values:
 def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAPPING) -> int:
     """Return Kafka's error code for `error`; `lost` if the transaction is lost.
 
-    The code that lets most clients abort and go on depends on the request. Other codes make them
-    give up the producer, and some then wait for ever.
+    The code that lets most clients abort and continue depends on the request. Other codes make them
+    give up the producer, and some then wait forever.
     """
     if isinstance(error, ProducerFenced) and call.version >= _FENCED_SINCE:
         return PRODUCER_FENCED
@@ -100,7 +103,7 @@ def _number_of(call: Call, error: Exception, lost: int = INVALID_PRODUCER_ID_MAP
 
 
 def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
-    """Return the producer of a request, which must come under its own name, and not be late."""
+    """Return a request's producer, after checking its transactional id and that it is not late."""
     name, producer_id = call.fields["transactional_id"], call.fields["producer_id"]
     call.caller.check("write", group=name)
     call.broker.context.live_replica().producers.check_name(producer_id, name)
@@ -112,8 +115,8 @@ def _holder_of(call: Call, channel: Channel = Channel.COORDINATOR) -> Holder:
 async def add_partitions(call: Call) -> Values:
     """Begin the transaction.
 
-    Rights to the partitions are checked when records come: refused here, aiokafka would give up the
-    transaction without ending it.
+    Access to the partitions is checked when records arrive: if it were refused here, aiokafka would
+    abandon the transaction without ending it.
     """
     error = NONE
     try:
@@ -204,7 +207,7 @@ async def _refuse(call: Call, holder: Holder, topics: list[Values], refused: int
             await transactions.refuse(holder, parts, refusal, call.timeout_s)
             if number == GROUP_AUTHORIZATION_FAILED:
                 transactions.give_up(holder, call.transport)
-        except Exception as unnoted:  # the client asks again, and is refused where that is noted
+        except Exception as unnoted:  # the client retries at a node that can record the refusal
             refusal = group_refusal_of(unnoted)
         for _, told in found:
             told["error"] = refusal.number

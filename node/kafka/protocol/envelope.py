@@ -1,4 +1,4 @@
-"""The envelope of requests and answers: size, kind, version and correlation id."""
+"""The envelope of requests and responses: size, kind, version and correlation id."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from .fields import MalformedRequest, Reader, Values, Writer
 from .messages import API_VERSIONS, MESSAGES, PRODUCE, Message
 
 SIZE: Final = struct.Struct(">i")
-"""The size field that precedes each request and answer."""
+"""The size field that precedes each request and response."""
 KIND: Final = struct.Struct(">ih")
 """The start of a request: its size and its API key."""
 _HEAD: Final = struct.Struct(">hhi")
@@ -33,7 +33,7 @@ class Request(NamedTuple):
     message: Message
     version: int
     correlation: int
-    """The correlation id, which the answer repeats."""
+    """The correlation id, which the response repeats."""
     client: str
     """The client id, cut to 255 characters."""
     fields: Values
@@ -84,7 +84,7 @@ def _parse_head(reader: Reader) -> Request:
 
 
 def answer_to(request: Request, values: Values) -> list[Buffer]:
-    """Return the parts of an answer, for `writelines`."""
+    """Return the parts of a response, for `writelines`."""
     message, version = request.message, request.version
     is_flexible = version >= message.flexible
     writer = Writer(version, is_flexible=is_flexible)
@@ -109,7 +109,7 @@ def bytes_of(message: Message, version: int, client: str, fields: Values) -> lis
 
 
 def answer_of(message: Message, version: int, data: bytes) -> Values:
-    """Parse another node's answer. Raises MalformedRequest."""
+    """Parse another node's response. Raises MalformedRequest."""
     reader = Reader(data)
     reader.at = _ANSWER_HEAD.size - SIZE.size
     reader.speak(version, message.flexible)

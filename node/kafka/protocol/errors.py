@@ -105,12 +105,14 @@ _SENT_AGAIN: Final = frozenset(
         OUT_OF_ORDER_SEQUENCE,
     }
 )
-"""Errors after which clients may send the same records again: too large a batch in parts, a batch
-that was out of order behind its predecessor."""
+"""Errors after which clients may resend the same records.
+
+They split a batch that is too large, and resend an out-of-order batch after its predecessor.
+"""
 
 
 class Refusal(Exception):
-    """An answer that is one of Kafka's errors."""
+    """An error response, with a Kafka error code."""
 
     def __init__(self, number: int, detail: str) -> None:
         super().__init__(detail)

@@ -1,4 +1,4 @@
-"""Kafka's field types as bytes. `messages.py` has the messages. No I/O.
+"""Encoding and decoding of Kafka's field types. `messages.py` has the messages. No I/O.
 
 A field belongs to some versions of its message. From a certain version on a message is *flexible*:
 lengths are varints then, one larger than what they count, and each structure ends with tagged
@@ -30,7 +30,7 @@ Values: TypeAlias = dict[str, Any]
 
 
 class MalformedRequest(ValueError):
-    """The bytes are no valid request of their kind and version."""
+    """The bytes are not a valid request of their kind and version."""
 
 
 class Reader:
@@ -46,7 +46,7 @@ class Reader:
         self.is_flexible = False
 
     def speak(self, version: int, flexible_since: int) -> None:
-        """Read what follows as of this version."""
+        """Decode the remaining bytes as this version."""
         self.version, self.is_flexible = version, version >= flexible_since
 
     def number(self, form: struct.Struct) -> int:
@@ -70,7 +70,7 @@ class Reader:
         raise MalformedRequest(f"varint exceeds {_VARINT_BYTES_MAX} bytes")
 
     def length(self, form: struct.Struct) -> int:
-        """Return the length of a text, of bytes or of an array; negative: it is null."""
+        """Return the length of a string, bytes or an array; negative means null."""
         return self.varint() - 1 if self.is_flexible else self.number(form)
 
     def take(self, size: int) -> memoryview:
@@ -82,7 +82,7 @@ class Reader:
         return memoryview(self._data)[start : self.at]
 
     def members(self) -> int:
-        """Return the length of the array that begins here; negative: it is null."""
+        """Return the length of the array that begins here; negative means null."""
         return self._counted(self.length(_SIZE))
 
     def _counted(self, count: int) -> int:
@@ -101,7 +101,7 @@ class Reader:
 
 
 class Writer:
-    """A builder of an answer, as `parts` for `writelines`."""
+    """A builder of a response, as `parts` for `writelines`."""
 
     __slots__ = ("is_flexible", "parts", "version")
 
@@ -196,7 +196,7 @@ class Field(NamedTuple):
     until: int = LATEST
     """The last version that has the field."""
     default: Any = None
-    """The value in a request whose version lacks the field, and in an answer that omits it."""
+    """The value in a request whose version lacks the field, and in a response that omits it."""
 
 
 class Structure:

@@ -1,19 +1,19 @@
-"""Every request that is understood, in which versions, and its answer: one table.
+"""The table of supported requests, with their versions and responses.
 
     KEY NAME OLDEST-NEWEST, flexible from a version on
         > fields of the request
-        < fields of the answer
+        < fields of the response
 
-    name kind           `[…]` is an array; `?` behind a text or an array: it may be null
+    name kind           `[…]` is an array; `?` after a text or an array: it may be null
     name kind 5+        only from version 5 on; 8-10: only in these
-    name kind =-1       what a request has whose version lacks it, and an answer that does not say
+    name kind =-1       default, if a request's version lacks the field or a response omits it
 
 Names of fields are ours, so that the same thing has one name everywhere. Their order, kinds and
 versions are Kafka's (kafka.apache.org/protocol).
 
-Produce is there from version 0 on, though nobody takes such old records: librdkafka sends gzip,
-snappy and lz4 batches uncompressed to a broker that does not know versions which it never uses.
-ConsumerGroupHeartbeat is there only to be refused: a client that misses it waits in silence.
+Produce is advertised from version 0, although records that old are refused: librdkafka sends gzip,
+snappy and lz4 batches uncompressed to a broker that lacks those versions, even though it never uses
+them. ConsumerGroupHeartbeat is advertised only to be refused: without it a client waits silently.
 """
 
 from __future__ import annotations
