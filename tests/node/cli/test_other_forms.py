@@ -29,7 +29,11 @@ NOON = 1_769_860_800_000
             b'"headers":["kind","new"],"key":"c7","payload":"a"}\n' % NOON,
             Record(b"a", b"c7", {"kind": "new"}, NOON),
         ),
-        ("HTTP API", b'{"records": [{"offset": 1, "value": "a"}], "next_offset": 2}', Record(b"a")),
+        (
+            "HTTP API",
+            b'{"records": [{"offset": 1, "value": "a"}], "next_offset": 2}',
+            Record(b"a", offset=1),
+        ),
         (
             "container",
             b'{"log":"a\\n","stream":"stdout","time":"2026-01-31T12:00:00.000999999Z"}\n',
