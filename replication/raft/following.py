@@ -152,7 +152,7 @@ class Following(Elections):
             self._leader = node
             self.bootstrap.has_leader()
             self._patience_s = self._election_timeout()
-            logger.info("follows", extra={"leader": node.id, "term": self._term})
+            logger.info("became follower", extra={"leader": node.id, "term": self._term})
         if not self._transfer_pending:
             self._deadline = self._heard + self._patience_s
         return True
