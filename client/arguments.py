@@ -20,7 +20,7 @@ def checked_stream(name: object) -> str:
 
 
 def checked_patterns(streams: object) -> str:
-    """Return names and patterns of streams, given as a list or with commas, sorted in one text."""
+    """Return stream names and patterns, from a list or comma-separated, as one sorted string."""
     given = ",".join(checked_items("streams", streams, str))
     patterns = {each.strip() for each in given.split(",")}
     for each in patterns:

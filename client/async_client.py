@@ -61,7 +61,7 @@ POLL_MS = 5000
 class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, ClusterCalls, TokenCalls):
     """A session with a cluster, for use on one event loop.
 
-    Reads see everything that this client has written or read, whichever node answers them. If the
+    Reads see everything that this client has written or read, whichever node serves them. If the
     nodes turn out to belong to another cluster, the client logs a warning and continues with it.
     Every call is retried at all known nodes for `timeout` seconds; a call's own `timeout=`
     overrides that. Every error derives from Refused (certainly not written) or OutcomeUnknown
@@ -78,7 +78,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
     ) -> None:
         """`urls` are base URLs or HOST:PORT of nodes, as a list or comma-separated like
         CUTE_SERVER; one reachable node is enough. `token` is the access token, by default the
-        variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that speak TLS, needed if the
+        variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that use TLS, needed if the
         system does not trust it; with `ca`, HOST:PORT means https.
         """
         super().__init__(urls, token=token, ca=ca, timeout=timeout)
@@ -87,7 +87,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
     async def close(self) -> None:
         """Close the client. Waiting calls raise ClientUnusable, or OutcomeUnknown if they may have
-        been carried out.
+        been applied.
 
         Open producers first send their buffered records, for 10 s at most; failures are logged.
         """
@@ -126,12 +126,12 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
         On return the batch is on the disks of a majority. `if_offset` appends only if that is the
         stream's next offset; `only_if` only if an `Unchanged` or `NoMatch` condition holds, or all
-        of a list. An `idempotency_key` makes repeats by other processes safe too: they get the
-        first receipt. `compression` (`zstd` or `lz4`) compresses the batch before it is sent, if
+        of a list. An `idempotency_key` also makes retries by other processes safe: they get the
+        original receipt. `compression` (`zstd` or `lz4`) compresses the batch before it is sent, if
         that makes it smaller. `create` creates a missing stream, with the default settings. Raises
         ConditionFailed, with `actual`, if a condition does not hold.
 
-        Offsets repeat in a stream that was restored or created again. Pass the `stream_id` of the
+        Offsets are reused in a stream that was restored or recreated. Pass the `stream_id` of the
         page or receipt that gave `if_offset`, and the append fails on any other stream. On a topic
         with partitions, it limits all of the append's conditions to that partition.
         """
@@ -306,11 +306,11 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
 
     @takes_as(tail_pages)
     def tail(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
-        """Yield records from `start` on, without end; continue at another node when one fails.
+        """Yield records from `start` on, indefinitely; continue at another node when one fails.
 
         `start` is an offset (negative: counted from the end), None for the oldest kept record, or a
         datetime or str for a time, as in `read_page`. `key` yields only the records of that key.
-        `stream_id` names the stream that is meant from the start.
+        `stream_id`, if given, is the id that the stream must have from the first page on.
 
         Raises Gap if records were removed before they were read, unless `on_gap` is "skip";
         UnknownStream if the stream is deleted or is not `stream_id`, also if another stream has
@@ -350,8 +350,8 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         """Return a worker that shares `stream` with the other workers of `group`; see `Worker`.
 
         Use it in a `with` block. After `attempts` failed attempts a record goes to the stream
-        `dead_letters`, with the error in its headers; without these two it is retried for ever. If
-        this worker is silent for `ttl` seconds, other workers get its records.
+        `dead_letters`, with the error in its headers; without these two options it is retried
+        forever. If this worker is unresponsive for `ttl` seconds, other workers get its records.
 
         If retention, a trim or compaction removes unfinished jobs, one worker of the group logs a
         warning. If its `on_gap` is "raise", its loop also raises Gap.

@@ -2,7 +2,7 @@
 
     CuteError
     ├── Refused                    certainly not written, now or later
-    │   ├── InvalidRequest         400: which field, what came, what is wanted
+    │   ├── InvalidRequest         400: names the field, the expected and the actual value
     │   ├── Unauthenticated        401
     │   ├── Forbidden              403
     │   ├── UnknownStream          404, or 410 if another stream took its name: `replaced_by`
@@ -31,11 +31,11 @@
     │   │   ├── NotCaughtUp
     │   │   ├── TooStale
     │   │   └── ShuttingDown
-    │   ├── Throttled              429: too much is waiting already
+    │   ├── Throttled              429: too many requests are waiting
     │   ├── DiskFull               507: `free_bytes`
     │   ├── ClusterUnreachable     no node could be reached, so nothing was sent
     │   └── ClientUnusable         closed, or made on another event loop; also a RuntimeError
-    └── OutcomeUnknown             maybe written: nobody answered in time
+    └── OutcomeUnknown             maybe written: no response arrived in time
         └── MixedOutcome           one `send_many` was written in part: `parts`
 
 `code` is the stable code of the HTTP API, `facts` holds the other fields of the problem.
@@ -74,17 +74,17 @@ class CuteError(Exception):
         """The node's Retry-After, in seconds; None if it sent none."""
 
     def __reduce__(self) -> tuple[Callable[..., object], tuple[object, ...], dict[str, object]]:
-        # Bypass `__init__`: in subclasses it takes other arguments than the text in `args`.
+        # Bypass `__init__`: in subclasses its arguments differ from `args`.
         return copyreg.__newobj__, (type(self), *self.args), self.__dict__  # type: ignore[attr-defined]
 
     def _number(self, name: str) -> int:
-        """Return the fact `name`; -1 when the answer lacks it."""
+        """Return the fact `name`; -1 when the response lacks it."""
         value = self.facts.get(name)
         return value if isinstance(value, int) else -1
 
 
 class OutcomeUnknown(CuteError):
-    """Maybe written: to find out, repeat with the same idempotency key, or read the stream."""
+    """Maybe written: to find out, retry with the same idempotency key, or read the stream."""
 
     code = "outcome_unknown"
     retryable = True
@@ -127,7 +127,7 @@ class Forbidden(Refused):
 
 
 class UnknownStream(Refused):
-    """The stream does not exist, or has another id than the one asked for."""
+    """The stream does not exist, or its id differs from the requested one."""
 
     code = "unknown_stream"
 
@@ -160,13 +160,13 @@ class UnknownIdempotencyKey(Refused):
 
 
 class StreamExists(Refused):
-    """The stream exists with other settings than were asked for, and was not created with these."""
+    """The stream exists, and neither its current nor its original settings are those requested."""
 
     code = "stream_exists"
 
     @property
     def differs(self) -> dict[str, tuple[object, object]]:
-        """The differing settings, each with the stream's value and the value asked for."""
+        """The differing settings, each with the stream's value and the requested value."""
         told = self.facts.get("differs")
         pairs = told.items() if isinstance(told, dict) else ()
         return {name: (each.get("there"), each.get("wanted")) for name, each in pairs}
@@ -181,7 +181,7 @@ class OutOfOrderSequence(Refused):
 
     @property
     def expected(self) -> int:
-        """The sequence the producer has to send next; -1 when the answer lacks it."""
+        """The sequence the producer has to send next; -1 when the response lacks it."""
         return self._number("expected")
 
 
@@ -210,7 +210,7 @@ class LimitReached(Refused):
 
 
 class SessionLost(Refused):
-    """The cluster was set up anew or restored from a backup since this client last saw it.
+    """The cluster was recreated or restored from a backup since this client last saw it.
 
     Records that were acknowledged before may be gone.
     """
@@ -219,13 +219,13 @@ class SessionLost(Refused):
 
     @property
     def cluster_id(self) -> str | None:
-        """Id of the cluster that answers now."""
+        """Id of the cluster that responds now."""
         found = self.facts.get("cluster_id")
         return found if isinstance(found, str) else None
 
 
 class OffsetTrimmed(Refused):
-    """The offset asked for lies below the log start offset."""
+    """The requested offset is below the log start offset."""
 
     code = "offset_trimmed"
 
@@ -241,7 +241,7 @@ class OffsetTrimmed(Refused):
 class Gap(OffsetTrimmed):
     """The records in `[start, end)` were removed before the tail reached them.
 
-    In the one order these are Raft indexes, and `facts["gaps"]` has a `LogGap` for each stream.
+    In the global order these are Raft indexes, and `facts["gaps"]` has a `LogGap` for each stream.
     From a worker they bound the removed jobs, and `facts` has their `count` and `reason`.
     """
 
@@ -268,7 +268,7 @@ class ConditionFailed(Refused):
 class _TooLarge(Refused):
     @property
     def limit(self) -> int:
-        """Bytes allowed; -1 when the answer lacks it."""
+        """Bytes allowed; -1 when the response lacks it."""
         return self._number("limit" if "limit" in self.facts else "limit_bytes")
 
 
@@ -330,7 +330,7 @@ class DiskFull(Refused):
 
 
 class ClusterUnreachable(Refused):
-    """No node could be reached; `facts["tried"]` tells why, node by node."""
+    """No node could be reached; `facts["tried"]` lists the nodes that were tried."""
 
     code = "cluster_unreachable"
     retryable = True
@@ -376,4 +376,4 @@ REFUSALS: Mapping[str, type[Refused]] = {
         DiskFull,
     )
 } | {"stream_replaced": UnknownStream}
-"""The class of each code that a node may answer with `side_effect: none`."""
+"""The class of each code that a node may send with `side_effect: none`."""

@@ -39,7 +39,7 @@ class LogHandler(logging.Handler):
 
     A record's value is the formatted text; its headers are `level` and `logger`. A record is lost
     if it finds no room in `buffer_bytes`, waits for an hour, or is refused. The reason goes to
-    stderr, once a minute at most, and the count to the stream, as soon as that takes records again.
+    stderr, once a minute at most, and the count to the stream, as soon as it accepts records again.
     When the program ends, buffered records are sent for 10 s at most.
     """
 
@@ -122,8 +122,8 @@ class LogHandler(logging.Handler):
                 sys.stderr.write(f"{text}\n")
 
     def close(self) -> None:
-        """Send the buffered records, for 10 s at most, and report on stderr how many lost records
-        the stream was not told of.
+        """Send the buffered records, for 10 s at most, and report on stderr the number of lost
+        records that could not be reported in the stream.
         """
         self._tell_stream()
         self._client.close()

@@ -49,7 +49,11 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class LoopThread:
-    """An event loop whose thread starts with the first work; any thread may submit work."""
+    """An event loop whose thread starts with the first work; any thread may submit work.
+
+    It owns the loop and its thread. After `stop` it accepts no more work, and all pending work
+    completes or is cancelled.
+    """
 
     def __init__(self, client: object) -> None:
         """Keep a reference to `client`, the object that the loop works for.
@@ -132,13 +136,13 @@ class LoopThread:
             self._loop.close()
 
     def stop(self, last: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Take no more work, run `last`, which must end the work under way, and end the thread."""
+        """Take no more work, run `last`, which must end the pending work, and end the thread."""
         with self._lock:
             if not self._is_closed and self._thread is not None:
                 asyncio.run_coroutine_threadsafe(self._end(last), self._loop)
             self._is_closed = True
         # A `__del__` may get here while Python shuts down, when the thread runs no more: since
-        # 3.13 a join then waits for ever.
+        # 3.13 a join then waits forever.
         if self._thread is not None and not self.is_current and not sys.is_finalizing():
             self._thread.join()
 
@@ -151,7 +155,7 @@ class LoopThread:
                 _, late = await asyncio.wait(others, timeout=ENDING_S)
                 for task in late:
                     task.cancel()
-                # Collect all results: their callers are told that the client is closed instead.
+                # Collect all results: their callers get a "client is closed" error instead.
                 await asyncio.gather(*others, return_exceptions=True)
         finally:
             self._loop.stop()
@@ -162,7 +166,7 @@ def _others() -> set[asyncio.Task[Any]]:
 
 
 class _Pages(Generic[P]):
-    """An asynchronous generator of pages as an iterator, at one thread switch a page."""
+    """An asynchronous generator of pages as an iterator, with one thread switch per page."""
 
     def __init__(self, thread: LoopThread, pages: AsyncGenerator[P, None]) -> None:
         self.unread: list[Record] = []

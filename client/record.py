@@ -1,4 +1,4 @@
-"""The record that is sent and read, and the checks of one that is sent."""
+"""The record that is sent and read, and its validation before sending."""
 
 from __future__ import annotations
 
@@ -47,21 +47,23 @@ class _Given(msgspec.Struct, frozen=True, gc=False):
     """The payload; None is a tombstone, which marks the key's earlier records as deleted."""
     key: bytes | None = None
     headers: Mapping[str, str] = {}
-    """Header texts by name. Repeated names, bytes and None are complete only in `header_list`."""
+    """Header values by name. Repeated names, bytes and None are complete only in `header_list`."""
     timestamp: int | None = None
     """Time in ms since the epoch; if it is sent as None, the leader's clock is used."""
     offset: int | None = None
     header_list: HeaderList | None = None
     stream: str | None = None
-    """Name of the record's stream or partition, if it was read from the one order."""
+    """Name of the record's stream or partition, if it was read from the global order."""
     index: int | None = None
-    """Raft index of the entry that appended it, likewise. An entry may have many records."""
+    """Raft index of the entry that appended it, if it was read from the global order. An entry may
+    have many records.
+    """
 
 
 class Record(_Given, frozen=True, gc=False):
     """One record. `offset` is None unless the record was read from a stream.
 
-    In a record to be sent, `timestamp` may also be a datetime with a time zone, or a text.
+    In a record to be sent, `timestamp` may also be a datetime with a time zone, or a string.
     """
 
     if TYPE_CHECKING:
@@ -82,7 +84,7 @@ class Record(_Given, frozen=True, gc=False):
     def header_list(self) -> HeaderList:
         """All headers in their order, as pairs of name and value.
 
-        Kafka's clients may repeat a name, and may send None or bytes that are no text as a value.
+        Kafka's clients may repeat a name, and may send None or bytes that are not UTF-8 as a value.
         """
         given = super().header_list
         return pairs_of(self.headers) if given is None else given

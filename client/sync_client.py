@@ -47,7 +47,7 @@ class Client:
     """A blocking client with the methods of `AsyncClient`; several threads may use it at once.
 
     `urls` are base URLs or HOST:PORT of nodes; one reachable node is enough. `token` defaults to
-    the variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that speak TLS. Every call is
+    the variable CUTE_TOKEN. `ca` is a PEM file with the CA of nodes that use TLS. Every call is
     retried at all known nodes for `timeout` seconds; a call's own `timeout=` overrides that.
     """
 
@@ -93,7 +93,7 @@ class Client:
         """Close the client and end its thread.
 
         Waiting calls, in any thread, raise ClientUnusable, or OutcomeUnknown if they may have been
-        carried out. Open producers first send their buffered records, for 10 s at most; failures
+        applied. Open producers first send their buffered records, for 10 s at most; failures
         are logged.
         """
         self._thread.stop(self._end)
@@ -166,7 +166,7 @@ class Client:
     jobs = _waits_for(AsyncClient.jobs)
     resend = _waits_for(AsyncClient.resend)
 
-    # --- the one order
+    # --- the global order
 
     read_log = _waits_for(AsyncClient.read_log)
     read_log_page = _waits_for(AsyncClient.read_log_page)

@@ -23,7 +23,7 @@ class _SyncLoop(Generic[T]):
     def __init__(
         self, thread: LoopThread, source: Consumer | Worker, take: Callable[[], T | None]
     ) -> None:
-        """`take` is the source's own, which returns an item that is ready, on any thread."""
+        """`take` is the source's method that returns a ready item; any thread may call it."""
         self._thread = thread
         self._source = source
         self._take = take

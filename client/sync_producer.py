@@ -108,7 +108,7 @@ class SyncProducer:
             self._thread.call_later(seconds, taking)
         except ClientUnusable:
             self._is_expected = False
-            with suppress(IndexError):  # the loop has just taken it: its future reports
+            with suppress(IndexError):  # the loop has just taken it: its future gets the outcome
                 self._handed.pop()
                 raise
 

@@ -1,1 +1,1 @@
-"""Values with one spelling in clients, nodes and files: times, sizes, headers, text."""
+"""Formats shared by clients, nodes and files: times, sizes, headers, text."""

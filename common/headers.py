@@ -6,11 +6,11 @@ last value. One more header, `cute-header-list`, has all pairs in order, as JSON
 
     {"hop": "b", "cute-header-list": '[["hop","a"],["hop","b"]]'}
 
-Nodes and clients that do not know that header store, merge and send it like any other. It counts
+Nodes and clients that do not know that header store, merge and send it like any other. It is used
 only while the mapping matches it: if such a client has changed a header, the mapping wins.
 
 Any client can write that header, and JSON can spell a lone surrogate, which UTF-8 cannot encode. A
-list that has one does not count either: every name and text that this module returns is encodable.
+list that has one is ignored too: every name and text that this module returns is encodable.
 """
 
 from __future__ import annotations

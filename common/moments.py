@@ -3,7 +3,7 @@
     1769860800000, 2026-01-31T12:00:00Z     as records have them; ISO 8601
     @1769860800                             seconds since the epoch, as `date +%s` prints them
     -10m, 10 minutes ago, now               the same in every time zone
-    09:00, yesterday, yesterday 09:00       with a time zone, as in 09:00Z, or in the process's
+    09:00, yesterday, yesterday 09:00       with a time zone, as in 09:00Z, or in local time
 
 Nothing is guessed: 01/02/2026 is a day in January to some and in February to others.
 """
@@ -94,7 +94,7 @@ def moment_ms(name: str, value: object, parse: Callable[[str, Local], int] = par
 
 
 def is_not_before(name: str) -> bool:
-    """Tell whether a header's name is NOT_BEFORE, in any case, and with `_` or `-`."""
+    """Return whether a header's name is NOT_BEFORE, in any case, and with `_` or `-`."""
     return name.lower().replace("_", "-") == NOT_BEFORE
 
 
@@ -106,7 +106,7 @@ def due_header(headers: Mapping[str, object]) -> str | None:
 def due_ms(text: object) -> int:
     """Return the ms since the epoch of a time that is stored as text. Raises ValueError.
 
-    Only ms and ISO 8601 with a zone are taken: a relative time would move with every read.
+    Only ms and ISO 8601 with a zone are accepted: a relative time would move with every read.
     """
     if not isinstance(text, str):
         raise ValueError(f"expected a string, got {text!r}")
@@ -136,25 +136,26 @@ def moment_text(ms: int) -> str:
 
 
 def looks_like_seconds(ms: int) -> bool:
-    """Tell whether `ms` is early in 1970 but, read as seconds, a time from 2001 to 2286."""
+    """Return whether `ms` is early in 1970 but, read as seconds, a time from 2001 to 2286."""
     return 10**9 <= ms < SECONDS_END
 
 
 def is_recent(ms: int) -> bool:
-    """Tell whether `ms` is a time from 20 years ago to one year ahead.
+    """Return whether `ms` is a time from 20 years ago to one year ahead.
 
-    The range is narrow, so that 10**12, 2**40 and 2**62, which programs use for "no end", are out.
+    The range is narrow, so that 10**12, 2**40 and 2**62, which programs use for "no end", fall
+    outside.
     """
     return -20 * _YEAR_MS < ms - to_ms(datetime.now(UTC)) < _YEAR_MS
 
 
 def is_time_not_offset(end: int, start: int | None) -> bool:
-    """Tell whether the offset `end` can only be a time in ms: a recent one, far from `start`."""
+    """Return whether the offset `end` can only be a time in ms: a recent one, far from `start`."""
     return end > 10**12 and (start or 0) < end // 2 and is_recent(end)
 
 
 def is_doubtful(ms: int) -> bool:
-    """Tell whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
+    """Return whether `ms` looks like seconds or microseconds: early in 1970, or after 9999."""
     return looks_like_seconds(ms) or ms >= _YEAR_10000_MS
 
 

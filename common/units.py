@@ -58,12 +58,12 @@ def plain(text: str) -> str:
 
 
 def parse_size(text: str) -> int:
-    """Return the bytes that `text` means; raises ValueError saying what is wanted."""
+    """Return the bytes that `text` means; raises ValueError with the expected format."""
     return _sum(text, plain(text), SIZES, "a size such as 4096, 64MiB or 1.5GB")
 
 
 def parse_duration_ms(text: str) -> int:
-    """Return the milliseconds that `text` means; raises ValueError saying what is wanted."""
+    """Return the milliseconds that `text` means; raises ValueError with the expected format."""
     short = plain(text)
     iso = _ISO.fullmatch(short)
     if iso is not None:
@@ -88,7 +88,7 @@ def parse_span_ms(text: str) -> int:
 
 
 def parse_count(text: str) -> int:
-    """Return a plain whole number; raises ValueError saying what is wanted."""
+    """Return a plain whole number; raises ValueError with the expected format."""
     if not re.fullmatch("-?[0-9]{1,19}", plain(text), re.ASCII):
         raise ValueError(f"{shown(text)} is not a whole number")
     return int(plain(text))
@@ -106,7 +106,7 @@ def _sum(text: str, short: str, units: dict[str, int], wanted: str) -> int:
     number = short.removeprefix("-")
     parts = _PART.findall(number)
     sizes = [units.get(unit.lower(), 0) for _, _, unit in parts]
-    # A fraction without a unit is refused: it is half a byte, or somebody forgot the GB.
+    # A fraction without a unit is refused: it is half a byte, or the unit was forgotten.
     is_bare = any(not unit and (fraction or len(parts) > 1) for _, fraction, unit in parts)
     is_whole = bool(parts) and not _PART.sub("", number)
     if not is_whole or is_bare or 0 in sizes or sizes != sorted(set(sizes), reverse=True):

@@ -1,1 +1,1 @@
-"""Single calls to a cluster, a file for each subject."""
+"""The client's API calls, one module per subject."""

@@ -46,7 +46,7 @@ class BackupCalls(Calls):
         await self._caller.call(call, self._attempts(None), lambda _: None)
 
     async def note(self, *, name: str, url: str, index: int, size: int) -> None:
-        """Tell the cluster that a backup was made."""
+        """Record in the cluster that a backup was made."""
         facts = {"name": name, "url": url, "index": index, "bytes": size}
         body = wire.json_body(facts)
         call = Call("POST", wire.path_of("v1", "backup"), body=body, writes=True)

@@ -28,8 +28,8 @@ DEFAULT_TIMEOUT_S = 30.0
 
 
 class Calls:
-    """A client's connections and session. Each subclass is one part of `AsyncClient`, and works as
-    a client by itself that takes less time to import.
+    """A client's connections and session. Each subclass is one part of `AsyncClient`, and can be
+    used alone as a client that imports faster.
     """
 
     def __init__(
@@ -63,7 +63,7 @@ class Calls:
         await self._caller.close()
 
     async def cluster(self, *, timeout: float | None = None) -> ClusterInfo:
-        """Return members, leader and progress as one node sees them: the leader, if it is known."""
+        """Return members, leader and progress as one node sees them; ask the leader if known."""
         call = Call("GET", wire.path_of("v1", "cluster"), leader_first=True)
         attempts = self._attempts(timeout)
         info = await self._caller.call(call, attempts, cluster_from)

@@ -33,7 +33,7 @@ class ClusterCalls(Calls):
     async def transfer_leadership(
         self, node: str | None = None, *, timeout: float | None = None
     ) -> str:
-        """Hand leadership to `node`, or to the best candidate; return the new leader's id."""
+        """Transfer leadership to `node`, or to the best candidate; return the new leader's id."""
         body = wire.json_body({} if node is None else {"node": node})
         call = Call(
             "POST",
@@ -61,11 +61,11 @@ class ClusterCalls(Calls):
         attempts = self._attempts(timeout)
         try:
             return await self._caller.call(call, attempts, node_from)
-        except Refused as refusal:  # another change is under way: perhaps this one
+        except Refused as refusal:  # another change is in progress: perhaps this one
             raise settled(refusal, unanswered=attempts.unanswered) from None
 
     async def drain(self, node: str, *, timeout: float | None = None) -> str:
-        """Make `node` leave leadership to others, also after restarts; return the leader's id."""
+        """Keep `node` from being the leader, even after restarts; return the leader's id."""
         return await self._drain("PUT", node, timeout)
 
     async def undrain(self, node: str, *, timeout: float | None = None) -> str:
@@ -78,13 +78,13 @@ class ClusterCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), leader_from)
 
     async def remove_member(self, node: str, *, timeout: float | None = None) -> None:
-        """Remove `node` from the cluster; if it leads, it hands leadership over first."""
+        """Remove `node` from the cluster; if it is the leader, it transfers leadership first."""
         attempts = self._attempts(timeout)
         path = wire.path_of("v1", "cluster", "members", node)
         call = Call("DELETE", path, writes=True, tells_timeout=True)
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except Refused as error:
-            # The retry of a removal that was carried out finds nothing.
+            # The retry of a removal that was applied finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
                 raise settled(error, unanswered=attempts.unanswered) from None

@@ -46,7 +46,7 @@ NO_CONDITIONS = Conditions(None, None)
 
 
 def conditions_of(if_offset: int | None, only_if: object, stream_id: str | None) -> Conditions:
-    """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they are about
+    """Return checked conditions. Raises TypeError, ValueError; ConditionFailed if they refer to
     different streams, which cannot all hold.
     """
     if if_offset is not None:

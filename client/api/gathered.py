@@ -16,7 +16,7 @@ class Gathered:
     """A read in progress. `next` is the page to ask for, or None once there are enough records."""
 
     def __init__(self, asked: ReadOptions, *, is_limited: bool) -> None:
-        """`is_limited` tells whether the caller gave a `limit`."""
+        """`is_limited` is True if the caller passed a `limit`."""
         self.records: list[Record] = []
         self.is_whole = False
         """True if the range ends with these records."""
@@ -52,7 +52,7 @@ class Gathered:
 
 
 def _ends(page: Page, asked: ReadOptions) -> bool:
-    """Tell whether the page reaches the end of the range."""
+    """Return whether the page reaches the end of the range."""
     if asked.order == "desc":
         return page.next_offset <= max(asked.until or 0, page.log_start_offset)
     end = page.high_watermark if asked.until is None else min(asked.until, page.high_watermark)

@@ -50,7 +50,11 @@ LIST_S = 10.0
 
 
 class GroupCalls(TermCalls):
-    """The part of `AsyncClient` for consumer groups and transactions."""
+    """The part of `AsyncClient` for consumer groups and transactions.
+
+    It owns only the client's default member name. Every write is idempotent, so it can be retried,
+    and a write that is passed a `Lease` goes only to the cluster that granted it.
+    """
 
     @cached_property
     def member(self) -> str:
@@ -76,7 +80,7 @@ class GroupCalls(TermCalls):
         `stream_id` guards against a later stream of the same name. Raises LeaseLost if another
         member holds the lease, whether or not one is passed; ConditionFailed for moving backwards
         under a lease; BeyondHighWatermark; UnknownStream, also if the stream's id is not
-        `stream_id`. `metadata` is a text to keep with the offset; leases return it.
+        `stream_id`. `metadata` is a string to store with the offset; leases return it.
         """
         body: dict[str, object] = {"offset": checked_count("offset", offset)}
         number = _lease_number(lease)
@@ -129,8 +133,8 @@ class GroupCalls(TermCalls):
         """Take or renew the exclusive right to commit `group`'s offset in `stream`, for `ttl_ms`.
 
         `member` names the holder, by default this client; no two processes may share a name. With
-        `hold_ms` (60,000 at most) the node delays its answer that long, and ends the lease at once
-        if this process dies meanwhile. Raises LeaseLost while another member holds the lease
+        `hold_ms` (60,000 at most) the node delays its response that long, and ends the lease at
+        once if this process dies meanwhile. Raises LeaseLost while another member holds the lease
         (`facts` says for how long).
         """
         body = {
@@ -144,7 +148,7 @@ class GroupCalls(TermCalls):
         return replace(lease, cluster=self._caller.session.cluster)
 
     async def release_lease(self, lease: Lease, *, timeout: float | None = None) -> None:
-        """End a lease now; fine if it has ended. Raises LeaseLost if another member holds it."""
+        """Release a lease; a no-op if it expired. Raises LeaseLost if another member holds it."""
         if not isinstance(lease, Lease):
             raise TypeError(f"lease: expected a Lease, got {type(lease).__name__}")
         path = _path_of(lease.group, lease.stream, "lease")
@@ -172,7 +176,7 @@ class GroupCalls(TermCalls):
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownGroup:
-            # The retry of a deletion that was carried out finds nothing.
+            # The retry of a deletion that was applied finds nothing.
             if not attempts.unanswered:
                 raise
 
@@ -187,12 +191,13 @@ class GroupCalls(TermCalls):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> TxReceipt:
-        """Carry out appends, offset commits and job completions atomically, exactly once.
+        """Apply appends, offset commits and job completions atomically, exactly once.
 
-        `idempotency_key` is random by default; with your own, repeats by other processes get the
-        first receipts too. Raises ConditionFailed, LeaseLost, UnknownStream, BeyondHighWatermark,
-        IdempotencyConflict and others. The error names the part that failed: `facts["part"]` is
-        `appends`, `commits` or `jobs`, and `facts["part_index"]` its position in that list.
+        `idempotency_key` is random by default; with your own key, a retry by another process also
+        gets the original receipts. Raises ConditionFailed, LeaseLost, UnknownStream,
+        BeyondHighWatermark, IdempotencyConflict and others. The error names the part that failed:
+        `facts["part"]` is `appends`, `commits` or `jobs`, and `facts["part_index"]` its position in
+        that list.
         """
         key = secrets.token_hex(16) if idempotency_key is None else checked_key(idempotency_key)
         appends = checked_items("appends", appends, TxAppend)
@@ -255,7 +260,7 @@ class GroupCalls(TermCalls):
         *,
         hold_ms: int = 0,
     ) -> T:
-        """Make an idempotent write; if `cluster` is given, only that cluster may carry it out."""
+        """Make an idempotent write; if `cluster` is given, only that cluster may apply it."""
         attempts = self._attempts(timeout, hold_ms / 1000)
         attempts.cluster = cluster
         call = Call(
@@ -334,8 +339,8 @@ def _settled(
 ) -> CuteError:
     """Return the error to raise for a refused transaction that may have an `unanswered` attempt.
 
-    Had that attempt been carried out, the idempotency key would have returned its receipts. It may
-    still be carried out later, unless the cause of the refusal is permanent.
+    Had that attempt been applied, the idempotency key would have returned its receipts. It may
+    still be applied later, unless the cause of the refusal is permanent.
     """
     if refusal.facts.get("part") == "jobs":
         return refusal  # a lost job never comes back under the same lease

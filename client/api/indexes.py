@@ -32,11 +32,14 @@ from .terms import Term, TermCalls, index_path, text_of
 
 KINDS = ("btree", "bloom")
 _PAGE_RECORDS = 10_000
-"""Most records of a page that a node gives."""
+"""Maximum number of records that a node returns in one page."""
 
 
 class IndexCalls(TermCalls):
-    """The part of `AsyncClient` for secondary indexes."""
+    """The part of `AsyncClient` for secondary indexes.
+
+    It keeps no state of its own. Every page of a search or query advances the session token.
+    """
 
     async def create_index(
         self,
@@ -53,7 +56,7 @@ class IndexCalls(TermCalls):
         `header:NAME[]` and `value:/tags/*` index every element of a JSON array.
 
         Succeeds if the same index exists. Appends continue while it is built, and searches are
-        right from the start. An index of this name with another definition is rebuilt only with
+        correct from the start. An index of this name with another definition is rebuilt only with
         `replace`, since conditions may rely on it; without, InvalidRequest is raised. Raises
         UnknownStream.
         """
@@ -77,7 +80,7 @@ class IndexCalls(TermCalls):
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownIndex:
-            # The retry of a removal that was carried out finds nothing.
+            # The retry of a removal that was applied finds nothing.
             if not attempts.unanswered:
                 raise
 

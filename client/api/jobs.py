@@ -51,8 +51,8 @@ class JobCalls(Calls):
         """Append the dead letter at `offset` of `stream` to the stream that it came from, with its
         key and its original headers; return the receipt.
 
-        The dead letter stays. A repeat appends nothing, and returns the first receipt with
-        `duplicate` set. Raises InvalidRequest if the record is no dead letter, UnknownStream,
+        The dead letter stays. A second call appends nothing, and returns the original receipt with
+        `duplicate` set. Raises InvalidRequest if the record is not a dead letter, UnknownStream,
         OffsetTrimmed, BeyondHighWatermark.
         """
         body = wire.json_body({"offset": checked_count("offset", offset)})

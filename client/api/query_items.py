@@ -12,7 +12,10 @@ _WANTED = 'expected a list of terms such as [("type", ["Joined"]), ("tag", "cour
 
 
 def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
-    """Return the field `any` for items given one by one, or as one list. TypeError, ValueError."""
+    """Return the field `any` for items given one by one, or as one list.
+
+    Raises TypeError, ValueError.
+    """
     if len(items) == 1 and isinstance(only := items[0], list | tuple) and _holds_items(only):
         items = only
     if not items:
@@ -21,7 +24,7 @@ def packed_items(items: Sequence[object]) -> list[list[dict[str, object]]]:
 
 
 def sendable(text: str) -> str | bytes:
-    """Return a term as it is; one with surrogates as the bytes that an index has for it in JSON."""
+    """Return a term unchanged or, if it has surrogates, as the bytes that a JSON index stores."""
     try:
         text.encode()
     except UnicodeEncodeError:

@@ -19,7 +19,7 @@ PAGE_RECORDS = 5000
 
 _log = logging.getLogger("cute_logger.client.calls.read_options")  # the released name
 _told: set[str] = set()
-"""Warnings about times in the place of offsets that have been logged."""
+"""Warnings already logged about a time that was passed as an offset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ class ReadOptions:
         checked_choice("order", self.order, ORDERS)
 
     def ending_at(self, end: int, page: Page) -> ReadOptions:
-        """Return the options with the offset `end`, which `page` showed, in place of `until_ms`."""
+        """Return the options with the offset `end`, found in `page`, instead of `until_ms`."""
         options = replace(self, until_ms=None, stream_id=page.stream_id)
         if self.order == "desc":
             return replace(options, offset=end)
@@ -80,7 +80,7 @@ class ReadOptions:
 
     @property
     def fits_address(self) -> bool:
-        """True if the key may go in the URL, where older nodes take it for UTF-8 text."""
+        """True if the key may go in the URL, where older nodes decode it as UTF-8."""
         try:
             (self.key_bytes or b"").decode()
         except UnicodeDecodeError:
@@ -89,7 +89,7 @@ class ReadOptions:
 
     @property
     def takes_batches(self) -> bool:
-        """True if stored batches can answer the read without the node unpacking them."""
+        """True if stored batches can be returned as they are, without the node unpacking them."""
         return self.key is None and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:
@@ -136,7 +136,7 @@ def end_of(name: str, end: object, start: object) -> tuple[int | None, int | Non
 
 
 def tell_of_seconds(until: int | None, high_watermark: int) -> None:
-    """Warn if the offset `until` is far beyond the stream's end, and a recent time in seconds."""
+    """Warn if the offset `until` is far beyond the stream's end, and looks like Unix seconds."""
     if until is not None and until > max(10**9, 2 * high_watermark) and is_recent(1000 * until):
         _tell("%d is interpreted as an offset past the end, but looks like Unix seconds", until)
 

@@ -41,7 +41,11 @@ _told: set[str] = set()
 
 
 class ReadCalls(Calls):
-    """The part of `AsyncClient` that reads."""
+    """The part of `AsyncClient` that reads one stream.
+
+    It keeps no state of its own. Every page advances the session token, and the later pages of a
+    read carry the stream's id, so that one read never spans a recreated stream.
+    """
 
     async def read_page(
         self,
@@ -65,9 +69,9 @@ class ReadCalls(Calls):
 
         `offset` is the first offset: None for the oldest kept record, negative to count from the
         end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
-        datetime with a time zone, or a text such as "-10m" or "2026-01-31T12:00Z". `until` is
+        datetime with a time zone, or a string such as "-10m" or "2026-01-31T12:00Z". `until` is
         exclusive. `order` "desc" returns the newest first: the records of [until, offset), or those
-        from `timestamp` on. A datetime or text as `until` is the upper end in both orders: the
+        from `timestamp` on. A datetime or string as `until` is the upper end in both orders: the
         range ends before the first record at or after that time. `max_bytes` limits what the node
         scans, 1 MiB by default. `wait_ms` waits for a first record.
 
@@ -172,7 +176,7 @@ class ReadCalls(Calls):
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of `[start, stop)`, of about `page_records` each.
 
-        `stop` is an offset, or a time as a datetime or text; it defaults to the high watermark at
+        `stop` is an offset, or a time as a datetime or string; it defaults to the high watermark at
         the time of the first page. With `order` "desc" the newest records come first. The other
         options are as in `read_page`. Raises UnknownStream if the stream is deleted meanwhile, also
         if another one takes its name.
@@ -255,7 +259,7 @@ class ReadCalls(Calls):
     async def _by_offsets(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> ReadOptions:
-        """Return `options`, with offsets for the times that a node does not take as such."""
+        """Return `options`, with the times that a node cannot take converted to offsets."""
         if options.until_ms is not None:
             options = options.ending_at(*await self._end(stream, options, timeout))
         if options.timestamp is None or options.order == "asc":
@@ -272,7 +276,7 @@ class ReadCalls(Calls):
     async def _end(
         self, stream: str, options: ReadOptions, timeout: float | None
     ) -> tuple[int, Page]:
-        """Return the offset that `until_ms` stands for, and the page that showed it."""
+        """Return the offset that `until_ms` stands for, and the page in which it was found."""
         end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
         return await self._beginning(stream, end, None, timeout)
 
@@ -280,7 +284,7 @@ class ReadCalls(Calls):
         self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
     ) -> tuple[int, Page]:
         """Return the first offset of a range that starts at a time or at a negative `start`, and
-        the page that showed it.
+        the page in which it was found.
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
         page = await self._page(stream, first, timeout, is_exact=True)

@@ -30,8 +30,8 @@ class StreamCalls(Calls):
 
         A setting agrees if the stream has that value now or had it at creation. One that `config`
         leaves out counts with its default, so `create_stream(name)` fails for a compacted stream;
-        `produce(…, create=True)` takes any stream. `partitions` (1,000 at most) is the number of
-        partitions that Kafka's clients share out among consumers. Raises StreamExists, whose
+        `produce(…, create=True)` accepts any stream. `partitions` (1,000 at most) is the number of
+        partitions that Kafka clients distribute among consumers. Raises StreamExists, whose
         `differs` has the settings that disagree.
         """
         shape: dict[str, object] = {"config": checked_config({} if config is None else config)}
@@ -41,7 +41,7 @@ class StreamCalls(Calls):
         return await self._caller.call(call, self._attempts(timeout), stream_info_from)
 
     async def _create_for_append(self, name: str, deadline: float) -> None:
-        """Create a stream unless it exists. Raises Refused alone, since no record is at stake."""
+        """Create a stream unless it exists. Raises only Refused, since no record is written."""
         call = Call("PUT", _stream_path(name), body=b"{}")
         with suppress(StreamExists):  # with other settings
             await self._caller.call(call, Attempts(deadline), stream_info_from)
@@ -101,7 +101,7 @@ class StreamCalls(Calls):
             call = Call("DELETE", _stream_path(name), writes=True)
             await self._caller.call(call, attempts, lambda body: None)
         except UnknownStream:
-            # The retry of a deletion that was carried out finds nothing.
+            # The retry of a deletion that was applied finds nothing.
             if not attempts.unanswered:
                 raise
 

@@ -1,9 +1,10 @@
 """Search terms, the values that a search or a `NoMatch` looks for, in their wire form.
 
 A node takes a term as text. Only on a `value:` index, which also holds numbers, it parses the term
-as JSON: 4711 is the number, "4711" in quotes the text. So a text that would pass for a number,
-true, false or null is sent with its type. Older builds know no types: while a node may run one, the
-client looks the secondary index up, and quotes such a text if the index is on a `value:`.
+as JSON: 4711 is the number, "4711" in quotes the text. So a string that would parse as a number,
+true, false or null is sent with its type. Older versions do not support types: while a node may run
+one, the client looks the secondary index up, and quotes such a string if the index is on a
+`value:`.
 """
 
 from __future__ import annotations
@@ -106,7 +107,7 @@ class TermCalls(Calls):
                 raise ConditionFailed(detail, facts={"actual": -1, "id": found[stream], **part})
 
     async def _takes_types(self, timeout: float | None) -> bool:
-        """Tell whether all nodes know the `type` of a term. Once they do, they always will."""
+        """Return whether all nodes support the `type` of a term; once true, it stays true."""
         session = self._caller.session
         if session.feature_level < TYPES_LEVEL:
             await self.cluster(timeout=timeout)
@@ -135,7 +136,7 @@ def text_of(name: str, term: object) -> bytes | str | None:
 
 
 def is_mistakable(term: object) -> bool:
-    """Tell whether a text would parse as a JSON number, boolean or null."""
+    """Return whether a string would parse as a JSON number, boolean or null."""
     if not isinstance(term, bytes | str) or isinstance(term, TypedTerm):
         return False
     try:

@@ -63,6 +63,6 @@ class TokenCalls(Calls):
         try:
             await self._caller.call(call, attempts, lambda body: None)
         except Refused as error:
-            # The retry of a revocation that was carried out finds nothing.
+            # The retry of a revocation that was applied finds nothing.
             if error.code != "not_found" or not attempts.unanswered:
                 raise

@@ -40,13 +40,13 @@ class Consumer:
     Entering `async with` waits until no other member holds the group's lease; a new consumer with
     the same `member` name takes it from the older one. Asking for the next record marks the current
     one as done. Progress is committed ten times a second and on leaving, so after a crash the last
-    records come again; records appended with `transact` are written exactly once. A consumer
+    records are redelivered; records appended with `transact` are written exactly once. A consumer
     survives every failover.
 
     The loop raises LeaseLost if another member has taken over, Gap if records were removed before
-    they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was created
-    again or restored), and SessionLost or UnknownStream if the cluster was restored. A restore
-    keeps the group's place: to rebuild from the first record, commit that offset first.
+    they were read, UnknownStream if the stream was deleted (with `replaced_by` if it was recreated
+    or restored), and SessionLost or UnknownStream if the cluster was restored. A restore keeps the
+    group's offset: to rebuild from the first record, commit that offset first.
     """
 
     def __init__(
@@ -69,7 +69,7 @@ class Consumer:
         self._unread: deque[Record] = deque()
         self._in_hand: Record | None = None
         self._done: Progress | None = None
-        """None while nothing was done under this lease."""
+        """Progress made under the current lease, or None."""
         self._committed: Progress | None = None
         self._upkeep: list[asyncio.Task[Any]] = []
         """The tasks that renew the lease and commit; they end only by failing."""
@@ -83,7 +83,7 @@ class Consumer:
         keeping = asyncio.create_task(self._held.keep(lease))
         self._upkeep = [keeping, asyncio.create_task(self._commit_behind(keeping))]
         for task in self._upkeep:
-            # The loop raises their failures; with a closed client nobody may come to it any more.
+            # Mark failures as retrieved: after the client is closed, the loop may never raise them.
             task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
         try:
             await self._held.until_watched(keeping)
@@ -161,7 +161,7 @@ class Consumer:
         self._unread.extend(page.records)
 
     def _behind(self, record: Record) -> Progress:
-        """Return what is done with `record`, the one in hand."""
+        """Return the progress to commit once `record`, the current one, is done."""
         assert record.offset is not None
         return Progress(record.offset + 1)
 
@@ -177,7 +177,7 @@ class Consumer:
         """Append the results of the current record and mark it as done, atomically.
 
         Without `appends` it commits the record at once. After OutcomeUnknown the same call may be
-        repeated, and is carried out once. Raises as the client's `transact` does; ValueError if
+        retried, and is applied only once. Raises as the client's `transact` does; ValueError if
         there is no current record, or it is done already.
         """
         if self._in_hand is None:

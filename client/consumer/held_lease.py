@@ -22,10 +22,10 @@ _log = logging.getLogger(__name__)
 TTL_MS = 15_000
 """Lifetime of the lease if the process dies unnoticed by any node, as when its machine fails."""
 HOLD_MS = 4_000
-"""Time for which a node delays its answer to a renewal; it notices if the process dies meanwhile.
+"""Time for which a node delays its response to a renewal; it notices if the process dies meanwhile.
 """
 TRY_S = 2.0
-"""Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit in before the lease ends."""
+"""Time limit of a renewal beyond `HOLD_MS`; short, so that retries fit before the lease expires."""
 LOOK_S = 0.25
 """Interval of polling for a lease that another member holds, and of retries of a renewal."""
 _WATCHED_POLL_S = 0.005
@@ -33,11 +33,17 @@ _WATCHED_POLL_S = 0.005
 
 
 def _first_ttl_ms() -> int:
-    """Return the lifetime before the first renewal: shorter, so that the renewal shows."""
+    """Return the lifetime before the first renewal: shorter, so that a renewal is detectable."""
     return TTL_MS * 4 // 5
 
 
 class HeldLease:
+    """One consumer's lease on a group's offset in a stream: acquiring it, and renewing it.
+
+    It owns the holder's name and the local expiry time. That time counts from when the request was
+    sent, so `left_s` never overestimates the lease.
+    """
+
     def __init__(self, log: GroupCalls, group: str, stream: str, member: str | None) -> None:
         self._log = log
         self._group = group
@@ -48,7 +54,7 @@ class HeldLease:
 
     @property
     def left_s(self) -> float:
-        """Least time for which no other member can get the lease, even if this process sleeps."""
+        """Minimum time for which no other member can get the lease, even if this process sleeps."""
         return self._ends_at - uptime_s()
 
     async def take(self) -> Lease:
@@ -62,7 +68,7 @@ class HeldLease:
                 self._ends_at = asked_at + _first_ttl_ms() / 1000
                 return lease
             except CuteError as failure:
-                # After an unanswered attempt the refusal comes as an OutcomeUnknown's `last_code`.
+                # If an attempt got no response, the refusal is an OutcomeUnknown's `last_code`.
                 if LeaseLost.code not in (failure.code, failure.facts.get("last_code")):
                     raise
                 older = str(failure.facts.get("member"))
@@ -77,11 +83,11 @@ class HeldLease:
     async def until_watched(self, keeping: asyncio.Task[Any]) -> None:
         """Wait, for `TRY_S` at most, until the leader holds the first renewal of `keeping`.
 
-        Until then no node would notice this process's death. Only a read can tell, since the
-        renewal's answer comes when the watch is over.
+        Until then no node would notice this process's death. This takes a read to detect, since the
+        renewal's response arrives only after the hold.
         """
         pause_s = _WATCHED_POLL_S
-        with suppress(CuteError, TimeoutError):  # the lease is good without a watch, too
+        with suppress(CuteError, TimeoutError):  # the lease is valid even if not watched
             async with asyncio.timeout(TRY_S):
                 while not keeping.done() and await self._expires_in_ms() <= _first_ttl_ms():
                     await asyncio.sleep(pause_s)
@@ -98,7 +104,7 @@ class HeldLease:
         )
 
     async def _is_taken(self) -> bool:
-        """Tell whether any member holds the lease; a read, so polling adds no Raft entries."""
+        """Return whether any member holds the lease; a read, so polling adds no Raft entries."""
         try:
             return await self._expires_in_ms() > 0
         except UnknownGroup:
@@ -109,13 +115,13 @@ class HeldLease:
             return True
 
     async def _expires_in_ms(self) -> int:
-        """Return the time left of whoever holds the lease, else 0. Raises UnknownGroup."""
+        """Return the time left on the lease, whoever holds it, else 0. Raises UnknownGroup."""
         group = await self._log.group(self._group)
         leases = [each.lease for each in group.streams if each.stream == self._stream]
         return max((lease.expires_in_ms for lease in leases if lease is not None), default=0)
 
     async def keep(self, lease: Lease) -> NoReturn:
-        """Renew the lease for ever. Raises LeaseLost, UnknownStream if the stream was replaced, and
+        """Renew the lease forever. Raises LeaseLost, UnknownStream if the stream was replaced, and
         every other refusal that is not retryable.
         """
         while True:
@@ -149,14 +155,14 @@ class HeldLease:
             self._ends_at = asked_at + TTL_MS / 1000
 
     async def _held(self) -> Lease:
-        """Renew the lease, returning after `HOLD_MS` in which a node watches this process; at once
-        if the lease is half over.
+        """Renew the lease, returning after `HOLD_MS` in which a node watches this process; return
+        at once if half of the lease has elapsed.
         """
         if self.left_s < TTL_MS / 2000:
             return await self._renewed(timeout=TRY_S)
         try:
             return await self._renewed(HOLD_MS, timeout=TRY_S)
-        except (InvalidRequest, Throttled):  # an older build, or the node holds too many renewals
+        except (InvalidRequest, Throttled):  # an older node, or too many held renewals
             renewed = await self._renewed(timeout=TRY_S)
             await asyncio.sleep(HOLD_MS / 1000)
             return renewed

@@ -3,7 +3,7 @@
     key            the aggregate's id
     value          the state, as the application's mapper made it
     header topic   the event's class
-    header event   ID/VERSION, the version in 19 digits so that texts sort as numbers do
+    header event   ID/VERSION, the version in 19 digits so that strings sort as numbers do
     header id      `text` if the id is a str; absent for a UUID
 
 The secondary index on `event` does what the primary key does in a database: an aggregate is a range
@@ -43,15 +43,19 @@ INDEX: Final = "by-event"
 _VERSION_DIGITS: Final = 19
 _VERSION_END: Final = 2**63
 _ID_BYTES_MAX: Final = 400
-"""Longest id that stands in the header `event` as it is: an index sorts by the first 480 bytes."""
+"""Longest id stored unhashed in the header `event`: an index sorts by the first 480 bytes."""
 _CONDITIONS_MAX: Final = 100
 """A node's limit of conditions in one append; a transaction can have more appends."""
 _FEW_EVENTS: Final = 8
-"""Most events of one aggregate that get a condition each; more would cost more than a search."""
+"""Maximum events of one aggregate with a condition each; more would cost more than a search."""
 
 
 class CuteAggregateRecorder(AggregateRecorder):
-    """A recorder of events by aggregate and version. Several threads may use it at once."""
+    """A recorder of events by aggregate and version. Several threads may use it at once.
+
+    It owns one stream and its index `by-event`. A save is atomic, and its conditions ensure that no
+    aggregate has the same version twice.
+    """
 
     def __init__(self, client: Client, stream: str, *, create: bool = True) -> None:
         """Use `stream`; with `create`, create it and its index where they are missing."""
@@ -116,7 +120,7 @@ class CuteAggregateRecorder(AggregateRecorder):
     def _note(
         self, stream_id: str | None, events: Sequence[StoredEvent], newest: Sequence[StoredEvent]
     ) -> None:
-        """Note `events` of the stream; the application's aggregates are now at `newest`."""
+        """Track `events` of the stream; the application's aggregates are now at `newest`."""
         if any(event.originator_version == 0 for event in events):
             self._first_version = 0
         marks = ((str(event.originator_id), event.originator_version) for event in newest)
@@ -182,7 +186,7 @@ class CuteAggregateRecorder(AggregateRecorder):
     ) -> int:
         """Append the events atomically; return the position of the first.
 
-        `send` carries out the appends, and returns the first receipt.
+        `send` makes the appends, and returns the first receipt.
         """
         with translated(), self._provenance.noting_refusal(self.stream):
             receipt = send(self._appends_of(events))
@@ -231,7 +235,7 @@ def _version(record: Record) -> int:
 
 
 def _versions_by_aggregate(events: Sequence[StoredEvent]) -> dict[str, list[int]]:
-    """Return the events' versions. Raises IntegrityError for a repeated one, DataError."""
+    """Return the events' versions. Raises IntegrityError for a duplicate, DataError."""
     versions = defaultdict[str, list[int]](list)
     for event in events:
         if not 0 <= event.originator_version < _VERSION_END:

@@ -1,4 +1,4 @@
-"""An application's events in one order: the order of its stream, with ids that have no gaps."""
+"""An application's events in the order of its stream, with ids that have no gaps."""
 
 from __future__ import annotations
 

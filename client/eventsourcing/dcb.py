@@ -1,4 +1,4 @@
-"""Events with dynamic consistency boundaries (DCB): the nodes run queries and judge conditions.
+"""Events with dynamic consistency boundaries (DCB): the nodes run queries and check conditions.
 
 value         the event's data
 header type   its type
@@ -47,7 +47,7 @@ class CuteDCBRecorder(DCBRecorder):
         self._provenance = Provenance()
         self._lock = threading.Lock()
         self._ends: dict[str | None, int] = {}
-        """The largest position that this recorder has handed out, by stream id."""
+        """The largest position that this recorder has returned, by stream id."""
         if create:
             check_keeps_all(prepare(client, stream, _INDEXES))
 
@@ -81,12 +81,12 @@ class CuteDCBRecorder(DCBRecorder):
         self, records: Iterable[Record], head: int | None, stream_id: str | None, after: int | None
     ) -> DCBReadResponse:
         self._provenance.note(self.stream, stream_id)
-        self._check_current(after, stream_id)  # or the new head would vouch for an old state
+        self._check_current(after, stream_id)  # or the new head would validate a stale state
         self._note(stream_id, head)
         return _Response(records, head, partial(self._note, stream_id))
 
     def _note(self, stream_id: str | None, position: int | None) -> None:
-        """Note a position that the application gets, and may pass as `after`."""
+        """Remember a position that the application gets, and may pass as `after`."""
         if position is not None:
             with self._lock:
                 self._ends[stream_id] = max(position, self._ends.get(stream_id, 0))

@@ -75,7 +75,7 @@ class Factory(
         return strtobool(self.env.get("CREATE_TABLE") or "yes")
 
     def _variable(self, name: str) -> str | None:
-        """Return a variable, also if the factory was given an `env` without the process's own."""
+        """Return a variable from the factory's `env`, or else from the process's environment."""
         return self.env.get(name) or os.environ.get(name) or None
 
     def _stream(self, purpose: str) -> str:

@@ -1,4 +1,4 @@
-"""The client's errors as the library's, which are those of Python's database API."""
+"""Translation of the client's errors to the library's, which follow Python's DB-API."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _KINDS: Final[dict[type[errors.CuteError], type[PersistenceError]]] = {
 
 @contextmanager
 def translated() -> Iterator[None]:
-    """Raise the library's error for one of the client, which becomes its `__cause__`."""
+    """Re-raise a client error as the library's error, with the original as its `__cause__`."""
     try:
         yield
     except errors.CuteError as error:

@@ -1,9 +1,9 @@
-"""Which versions and positions an application got from the streams that it uses now.
+"""Tracking of the versions and positions that an application read from its current streams.
 
-The library passes versions and positions as plain numbers, so they cannot carry a stream's id.
-A recorder's conditions carry the id that it saw last. Once that id has changed (a restore, a
-take-over, a stream created again), the application may still hold numbers from the old stream, in
-a cache for example. From then on only numbers that came from the new stream are accepted.
+The library passes versions and positions as plain numbers, so they cannot carry a stream's id. A
+recorder's conditions carry the id that it saw last. Once that id has changed (a restore, a site
+failover, a recreated stream), the application may still hold numbers from the old stream, in a
+cache for example. From then on only numbers that came from the new stream are accepted.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from eventsourcing.persistence import IntegrityError
 from ..errors import ConditionFailed
 
 MARKS_MAX: Final = 100_000
-"""Marks that are remembered; a save that rests on a forgotten one is refused."""
+"""Maximum number of marks remembered; a save that depends on a forgotten one is refused."""
 
 
 class Provenance:
@@ -32,7 +32,7 @@ class Provenance:
         """The marks seen since the last change of an id, oldest first; None before the first."""
 
     def note(self, stream: str, stream_id: str | None, marks: Iterable[Hashable] = ()) -> None:
-        """Note the id in a response about `stream`, and the marks that the response hands out."""
+        """Remember the id in a response about `stream`, and the marks in that response."""
         if stream_id is None:
             return
         with self._lock:
@@ -57,7 +57,7 @@ class Provenance:
             return self._marks is None or mark in self._marks
 
     def id_of(self, stream: str) -> str | None:
-        """Return the id that was seen last. Call it before `is_current`: it may change between."""
+        """Return the id that was seen last. Call it before `is_current`: it may change."""
         return self._ids.get(stream)
 
     @contextmanager

@@ -32,11 +32,11 @@ def prepare(
 ) -> StreamInfo:
     """Create the stream and its secondary indexes, given as name and `on`, where they are missing.
 
-    If all is there, a token that may only read is enough. Raises the library's errors.
+    If all of them exist, a read-only token is enough. Raises the library's errors.
     """
     with translated():
         try:
-            last_position(client, stream)  # so that no node answers from before its creation
+            last_position(client, stream)  # so that later reads see its creation
             info = client.stream(stream)
         except UnknownStream:
             info = client.create_stream(stream, config)

@@ -1,1 +1,1 @@
-"""The one order: reading, following and consuming many streams in the order of their commits."""
+"""The global order: reading, tailing and consuming many streams in commit order."""

@@ -32,7 +32,11 @@ POLL_MS = 5000
 
 
 class LogCalls(GroupCalls):
-    """The part of `AsyncClient` that reads the one order."""
+    """The part of `AsyncClient` that reads the global order.
+
+    It keeps no state of its own. Every page advances the session token, and records the cluster's
+    id, so that the next page is never read from a different cluster.
+    """
 
     async def read_log_page(
         self,
@@ -53,10 +57,10 @@ class LogCalls(GroupCalls):
         cluster: str | None = None,
         timeout: float | None = None,
     ) -> LogPage:
-        """Return one page of the one order, with its gaps; `read_log_pages` explains the options.
+        """Return one page of the global order, with its gaps; see `read_log_pages` for options.
 
         The page ends between two entries: it has `limit` records at most, unless its first entry
-        has more. `wait_ms` waits for a first record. `within` is that of the page before.
+        has more. `wait_ms` waits for a first record. `within` comes from the previous page.
         """
         options = LogOptions(
             streams,
@@ -97,17 +101,20 @@ class LogCalls(GroupCalls):
         """Yield pages with the records of many streams, in the order in which they were committed.
 
         `streams` are names and patterns: "orders-*,stock", or a list. The range is the Raft entries
-        behind `after`, up to and including `until`: by default all that is kept when the first page
-        is read. `timestamp` begins, and a datetime or str as `until` ends, at the first record of
-        that time or later. `order` "desc" yields the newest first. `key` and `headers` filter:
-        `{"type": ["Paid", "Sent"]}`. `limit` takes the entries that fit, the first at least.
+        after index `after`, up to and including `until`: by default all that is retained when the
+        first page is read. `timestamp` starts the range, and a datetime or str as `until` ends it,
+        at the first record at or after that time. `order` "desc" yields the newest first. `key` and
+        `headers` filter: `{"type": ["Paid", "Sent"]}`. `limit` counts records, but only whole
+        entries are returned, and at least one.
 
         Records share their `index` with all others of their entry, so store a page's `cursor`, and
-        pass it as `after`. Unlike a bare index it knows which removals are older than the reader,
-        and its cluster. `cluster`, from an earlier page, guards an index against a restored one.
+        pass it as `after`. Unlike a bare index, a cursor also identifies the cluster, and the
+        removals that predate the reader. `cluster`, from an earlier page, protects a bare index
+        from being used on a restored cluster.
 
-        Raises Gap if records behind `after` were removed; with `on_gap` "skip" pages name that in
-        `gaps` instead. Raises SessionLost if the log never reached `after`, or is not `cluster`'s.
+        Raises Gap if records in the range were removed; with `on_gap` "skip", pages report them in
+        `gaps` instead. Raises SessionLost if the log never reached `after`, or the cluster is not
+        `cluster`.
         """
         if limit is not None:
             page_records = min(page_records, checked_count("limit", limit, least=1))
@@ -155,10 +162,10 @@ class LogCalls(GroupCalls):
 
     @takes_as(tail_log_pages)
     def tail_log(self, *args: Any, **options: Any) -> AsyncGenerator[Record, None]:
-        """Yield the records of many streams in the order of their commits, without end.
+        """Yield the records of many streams in the order of their commits, indefinitely.
 
-        It continues at another node when one fails, and takes in streams that are made later. The
-        options and errors are as in `read_log_pages`.
+        It continues at another node when one fails, and includes streams that are created later.
+        The options and errors are as in `read_log_pages`.
         """
         return each_record(self.tail_log_pages(*args, **options))
 
@@ -175,7 +182,7 @@ class LogCalls(GroupCalls):
         """Return a consumer of many streams in the order of their commits; see `Consumer`.
 
         The group has one position for them all, named `@` and the sorted patterns; with other
-        patterns it begins anew. `member` is as in `consume`, the rest as in `read_log_pages`.
+        patterns it starts over. `member` is as in `consume`, the rest as in `read_log_pages`.
         """
         patterns = checked_patterns(streams)
         position = checked_position(f"@{patterns}")
@@ -202,7 +209,7 @@ class LogCalls(GroupCalls):
         except SessionLost as lost:
             if seen is None or "log_end" not in lost.facts:
                 raise
-            session.begin_anew(lost.detail)  # `after` is judged by itself then
+            session.begin_anew(lost.detail)  # retry, checking only `after`
             return await self._log_page(options, timeout)
         except Refused as refusal:
             if refusal.code == "not_found":
@@ -235,7 +242,7 @@ async def _with_news(pages: AsyncGenerator[LogPage, None]) -> AsyncGenerator[Log
 async def _limited(
     pages: AsyncGenerator[LogPage, None], limit: int, *, is_down: bool
 ) -> AsyncGenerator[LogPage, None]:
-    """Yield pages up to the last entry that fits into `limit` records, the first at least."""
+    """Yield pages up to the last entry that fits into `limit` records, but at least one entry."""
     left, begun = limit, None
     """`begun`: the entry whose first record was taken last, and that has to be finished."""
     async with aclosing(pages):

@@ -1,10 +1,10 @@
-"""A consumer of the one order.
+"""A consumer of the global order.
 
-Its group's offset is the Raft index up to which all is done. The commit's metadata has the rest,
-each number with 19 digits, so that a later text is the larger one:
+Its group's offset is the Raft index up to which all records are done. The commit's metadata has the
+rest, each number with 19 digits, so that later metadata sorts higher:
 
     BEGAN                               as `LogPage.began`
-    BEGAN/INDEX.NUMBER.STREAM.OFFSET    and the `within` behind the last done record of an entry
+    BEGAN/INDEX.NUMBER.STREAM.OFFSET    and the `within` after the last done record of an entry
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from ..record import Record
 from .pages import LogPages
 
 IDLE_COMMIT_S = 60.0
-"""Interval of commits while no record comes; each commit is an entry, and moves the order's end."""
+"""Interval of commits while idle; each commit is a Raft entry, and so extends the global order."""
 _METADATA = re.compile(r"([0-9]{19})(?:/([0-9.]+))?")
 
 
@@ -30,7 +30,7 @@ class LogConsumer(Consumer):
     """A `Consumer` of many streams, in the order of their commits."""
 
     _page: LogPage
-    """The page that the record in hand and the unread ones are of."""
+    """The page that the current record and the unread ones belong to."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The options of a read of the one order, checked before it is sent."""
+"""The options of a read of the global order, checked before it is sent."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ..models.log import LogPage
 from ..protocol.wire import quoted
 
 _LAST_MS = 253_402_300_799_999
-"""The last time that a datetime has."""
+"""The latest time that a datetime can represent."""
 _CURSOR = re.compile(r"([0-9]{1,19})(?:/([0-9]{1,19})/([0-9.]*)/(.*))?")
 """A `LogPage.cursor`, or a bare Raft index that was stored as text."""
 
 Streams: TypeAlias = str | Sequence[str]
-"""Names and patterns of streams: a list, or one text with commas."""
+"""Names and patterns of streams: a list, or a comma-separated string."""
 Headers: TypeAlias = Mapping[str, str | Sequence[str]]
-"""The value that each of some headers must have, or several of which it must have one."""
+"""A filter by header name: the required value, or a list of allowed values."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,7 +44,7 @@ class LogOptions:
     within: str | None = None
     cluster: str | None = None
     began: int = 0
-    """The index up to which removals are no gaps, as in `LogPage`."""
+    """The index up to which removals are not gaps, as in `LogPage`."""
 
     def __post_init__(self) -> None:
         checked_choice("consistency", self.consistency, CONSISTENCIES)
@@ -89,7 +89,7 @@ class LogOptions:
 
     @property
     def is_first(self) -> bool:
-        """True if the reader has no place yet, and wants all that is kept."""
+        """True if the reader has no position yet, and starts at the oldest retained record."""
         return not (self.after or self.began)
 
     def behind(self, page: LogPage, *, is_endless: bool) -> LogOptions:

@@ -1,4 +1,4 @@
-"""Page after page of the one order, to the end of a range or for ever, with an eye on gaps."""
+"""Paging through the global order, to the end of a range or indefinitely, with gap detection."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ReadPage: TypeAlias = Callable[[LogOptions], Awaitable[LogPage]]
 
 
 class LogPages:
-    """One reader's way through the order."""
+    """One reader's position in the global order."""
 
     def __init__(self, read: ReadPage, options: LogOptions, on_gap: OnGap) -> None:
         """Begin as `options` say. Raises ValueError if `on_gap` is neither "raise" nor "skip"."""
@@ -63,7 +63,7 @@ class LogPages:
             yield page
 
     async def _next(self, *, is_endless: bool) -> LogPage:
-        """Read a page, and leave in it only the gaps that are news."""
+        """Read a page, and keep only the gaps that have not been reported yet."""
         options = self._options
         # A first page that waited could not tell old removals from those during its wait.
         page = await self._read(replace(options, wait_ms=0) if options.is_first else options)

@@ -1,4 +1,4 @@
-"""Answers about the cluster and its nodes."""
+"""Responses about the cluster and its nodes."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ from .decoding import Decoder, field_of, list_of, typed
 
 @dataclass(frozen=True, slots=True)
 class NodeInfo:
-    """One member, as the answering node sees it. The fields from `uptime_ms` to `settings` are None
-    if the member is silent, or runs a build that does not report them.
+    """One member, as the responding node sees it. The fields from `uptime_ms` to `settings` are
+    None if the member is unresponsive, or runs a version that does not report them.
     """
 
     id: str
@@ -24,19 +24,19 @@ class NodeInfo:
     role: str
     """`voter` or `learner`."""
     state: str
-    """`leader`, `follower`, `candidate`, or `unknown` if the answering node cannot tell."""
+    """`leader`, `follower`, `candidate`, or `unknown` if the responding node cannot tell."""
     match_index: int | None
     """Raft index of the newest entry known to be on the node's disk."""
     connected: bool
-    """True if the answering node hears from it; false also for one that hangs or is frozen."""
+    """True if the responding node hears from it; false also for one that hangs or is frozen."""
     last_seen_ms: int | None
     """Time since the node was last heard from."""
     clock_offset_ms: int | None = None
-    """Lead of the node's wall clock over the majority's."""
+    """Offset of the node's wall clock from the majority's; positive if it is ahead."""
     version: str | None = None
     """Version of the node's build; None until it has been heard from."""
     drained: bool = False
-    """True if the node leaves leadership to others."""
+    """True if the node is drained: it avoids being the leader."""
     uptime_ms: int | None = None
     """Time since the node's process started."""
     disk_free_bytes: int | None = None
@@ -45,25 +45,26 @@ class NodeInfo:
     fsync_p99_ms: float | None = None
     """99th percentile of recent fsyncs of the write-ahead log; None if nothing was written."""
     round_trip_ms: float | None = None
-    """Round-trip time between the answering node and this one."""
+    """Round-trip time between the responding node and this one."""
     disk_is_short: bool | None = None
-    """True if space is low: appends are refused while a majority, or the leader, says so."""
+    """True if space is low: appends are refused while that is true of the leader or a majority."""
     disk_full_in_ms: int | None = None
     """Time until `disk_is_short`, if the disk keeps filling as it did in each of the last six
     hours, or on each of the last three days; None if it did not.
     """
     damaged_places: int | None = None
-    """Number of damaged places in the node's files that are being repaired."""
+    """Number of damaged ranges in the node's files that are being repaired."""
     file_limit: int | None = None
     """Number of files that the node's process may open."""
     settings: dict[str, int] | None = None
     """Node settings that should be equal on all nodes, by name; in ms or bytes."""
     behind_ms: int | None = None
     """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader knows it
-    of the others, also of a silent one. A follower knows its own, from the leader's last report.
+    for every other node, even an unresponsive one. A follower knows its own, from the leader's last
+    report.
     """
     behind_bytes: int | None = None
-    """Size of the committed entries that the node lacks; known like `behind_ms`."""
+    """Size of the committed entries that the node lacks; available where `behind_ms` is."""
     open_files: int | None = None
     """Number of files and sockets that the node's process has open."""
 
@@ -78,7 +79,7 @@ class LimitInfo:
     limit: int
     """Largest amount allowed."""
     owner: dict[str, str]
-    """The heaviest user, if each has a limit of its own: `stream`, `group`, `producer`."""
+    """The heaviest user, if the limit applies to each separately: `stream`, `group`, `producer`."""
     detail: str
     """A sentence that describes the limit and says what to do."""
 
@@ -89,39 +90,39 @@ class ClusterInfo:
 
     cluster_id: str | None
     node: str
-    """Id of the answering node."""
+    """Id of the responding node."""
     leader: str | None
     term: int
     commit_index: int
     """Raft index of the newest entry known to be committed."""
     applied_index: int
-    """Raft index of the newest entry that the answering node has applied."""
+    """Raft index of the newest entry that the responding node has applied."""
     feature_level: int | None = None
-    """Feature level that all members understand; it rises by itself once all run a newer build."""
+    """Feature level that all members support; it rises automatically once all are upgraded."""
     nodes: list[NodeInfo] = field(default_factory=list)
     waits_for: dict[str, str] = field(default_factory=dict)
     """Missing nodes that an election needs, each with its problem; empty if there is a leader."""
     newest_backup_at: int | None = None
-    """Time at which the newest backup was noted, ms since the epoch; None if there was none."""
+    """Time at which the newest backup was recorded, ms since the epoch; None if there was none."""
     oldest_record_at: int | None = None
     """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
     limits: list[LimitInfo] = field(default_factory=list)
     """Limits of which 80 % or more is used."""
     certificate_fault: str | None = None
-    """Reason that the answering node cannot use the TLS files on its disk; None if it can."""
+    """Reason that the responding node cannot use the TLS files on its disk; None if it can."""
     fenced_by: str | None = None
-    """Id of the cluster that has replaced this one, if the answering node is fenced."""
+    """Id of the cluster that has replaced this one, if the responding node is fenced."""
     replaces: list[str] = field(default_factory=list)
     """Ids of the clusters that this one has replaced by forced recovery, and fences."""
     other_clusters: dict[str, str] = field(default_factory=dict)
-    """Members and former members that now call as nodes of another cluster, each with its id."""
+    """Members and former members that now connect as nodes of another cluster, with its id."""
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
-    """Unfinished jobs that the answering node saw removed within the last hour."""
+    """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
-    """Copies of data that the answering node has kept for over a day: the reason, by path."""
+    """Copies of data that the responding node has kept for over a day: the reason, by path."""
 
     def __post_init__(self) -> None:
-        if isinstance(self.feature_level, list):  # 0.1.0 knew no levels: `nodes` came seventh
+        if isinstance(self.feature_level, list):  # in 0.1.0, `nodes` was the seventh field
             object.__setattr__(self, "nodes", self.feature_level)
             object.__setattr__(self, "feature_level", None)
 

@@ -10,8 +10,8 @@ TermValue: TypeAlias = str | bytes | float | bool | None
 """A value in a query. A str or bytes is exactly that text, and a number is a number."""
 TermValues: TypeAlias = TermValue | Sequence[TermValue] | set[str] | frozenset[str]
 QueryItem: TypeAlias = Sequence[tuple[str, TermValues]] | Mapping[str, TermValues]
-"""Terms that a record has to meet, all of them: each is the name of a secondary index with a value,
-or with a list of values of which one is enough. An item without terms matches every record.
+"""Terms that a record must all match: each is the name of a secondary index with a value,
+or with a list of alternative values. An item without terms matches every record.
 """
 
 
@@ -53,9 +53,9 @@ class NoMatch:
     ) -> NoMatchAny:
         """Return the condition that no record after offset `after` matches any of the items.
 
-        An item is a list of terms that all have to be met, such as `[("type", ["Joined", "Left"]),
-        ("tag", "course:1")]`: the name of a secondary index, and a value or a list of which one is
-        enough. A str is exactly that text. On a topic, it covers partitions as `NoMatch` does.
+        An item is a list of terms that must all match, such as `[("type", ["Joined", "Left"]),
+        ("tag", "course:1")]`: the name of a secondary index, and a value or a list of alternatives.
+        A str is exactly that text. On a topic, it covers partitions as `NoMatch` does.
         """
         return NoMatchAny(items, after, stream_id)
 

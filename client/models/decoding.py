@@ -1,8 +1,8 @@
-"""Decoders that check an answer with msgspec and return it as one of the client's dataclasses.
+"""Decoders that check a response with msgspec and return it as one of the client's dataclasses.
 
 A decoder takes a parsed JSON or msgpack body and raises MalformedAnswer if a field is missing or of
 the wrong type. It ignores unknown fields, which a newer node may send. A field with a default may
-be missing, as in the answers of an older node.
+be missing, as in the responses of an older node.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Decoder(Generic[T]):
         defaults: Mapping[str, object] = {},
         parts: Mapping[str, Callable[[Any], object]] = {},
     ) -> None:
-        """Each option is keyed by fields of `kind`: `renamed` gives a field's name in the answer,
+        """Each option is keyed by fields of `kind`: `renamed` gives a field's name in the response,
         `defaults` its value if it is missing, and `parts` a decoder in place of the type check.
         """
         self._kind = kind
@@ -65,7 +65,7 @@ def checked(kind: type[T], shape: Any) -> T:
     """Return `shape` as a `kind`, a type that msgspec knows. Raises MalformedAnswer."""
     try:
         return msgspec.convert(shape, kind)
-    except (msgspec.ValidationError, UnicodeError) as error:  # JSON can hold half a character
+    except (msgspec.ValidationError, UnicodeError) as error:  # JSON allows lone surrogates
         raise MalformedAnswer(f"malformed response: {error}") from error
 
 
@@ -88,7 +88,7 @@ def list_of(decode: Callable[[Any], T]) -> Callable[[Any], list[T]]:
 
 
 def field_of(name: str, decode: Callable[[Any], T]) -> Callable[[Any], T]:
-    """Return a decoder that takes only the field `name` of an answer."""
+    """Return a decoder that takes only the field `name` of a response."""
 
     def decode_field(shape: Any) -> T:
         if not isinstance(shape, dict) or name not in shape:

@@ -1,4 +1,4 @@
-"""Arguments and answers of consumer groups, leases and transactions."""
+"""Arguments and responses of consumer groups, leases and transactions."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Lease:
     cluster: str | None = None
     """Id of the cluster that granted the lease; `number` means nothing in another one."""
     metadata: str = ""
-    """Text that came with the commit of `offset`."""
+    """Text that was committed with `offset`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +146,7 @@ class TxReceipt:
     commits: list[CommitReceipt]
     index: int
     duplicate: bool
-    """True if the transaction was a repeat, and these are the receipts of the first one."""
+    """True if the transaction was a duplicate, and these are the original receipts."""
 
 
 lease_from = Decoder(

@@ -1,4 +1,4 @@
-"""Answers about secondary indexes and searches."""
+"""Responses about secondary indexes and searches."""
 
 from __future__ import annotations
 
@@ -12,17 +12,17 @@ from .decoding import Decoder, field_of, list_of
 
 @dataclass(frozen=True, slots=True)
 class IndexInfo:
-    """A secondary index, in its state on the answering node."""
+    """A secondary index, in its state on the responding node."""
 
     name: str
     kind: str
     """`btree` or `bloom`."""
     on: str
-    """`key`, `header:NAME` or `value:/json/pointer`; of arrays `header:NAME[]`, `value:/tags/*`."""
+    """`key`, `header:NAME` or `value:/json/pointer`; arrays: `header:NAME[]`, `value:/tags/*`."""
     state: str
     """`building` until the index has caught up once, then `ready`."""
     coverage: float
-    """Share of the stream that is indexed, 0 to 1; search results are right at any coverage."""
+    """Indexed fraction of the stream, 0 to 1; search results are correct at any coverage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,9 +34,9 @@ class SearchPage:
     """The `cursor` argument for the next page, valid at any node; None on the last page."""
     coverage: float
     high_watermark: int
-    """First offset that the search did not look at."""
+    """First offset that the search did not examine."""
     index: int
-    """Raft index that the answering node had applied."""
+    """Raft index that the responding node had applied."""
     stream_id: str | None = None
     """The stream's id, for a condition's `stream_id`; None from a node that does not send it."""
 
@@ -49,9 +49,9 @@ class QueryResult:
     high_watermark: int
     """The stream's high watermark at that moment."""
     condition: NoMatchAny
-    """The condition, for `only_if`, that no record after those looked at matches the query.
+    """The condition, for `only_if`, that no record after those examined matches the query.
 
-    It also fails once the stream has been created again or restored.
+    It also fails once the stream has been recreated or restored.
     """
 
 

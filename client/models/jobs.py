@@ -1,4 +1,4 @@
-"""Answers about jobs, the records that a group's workers share."""
+"""Responses about jobs, the records that a group's workers share."""
 
 from __future__ import annotations
 

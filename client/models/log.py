@@ -1,4 +1,4 @@
-"""Answers about the one order: pages of records from many streams, and gaps."""
+"""Responses about the global order: pages of records from many streams, and gaps."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from ..record import NO_HEADERS, Record
 
 @dataclass(frozen=True, slots=True)
 class LogGap:
-    """Records that were removed before a reader of the one order came to them."""
+    """Records that were removed before a reader of the global order reached them."""
 
     stream: str | None
     """Name of their stream; None if `why` is `forgotten`."""
     stream_id: str | None
     through: int
-    """Raft index of the newest of them."""
+    """Raft index of the last removed record."""
     at: int
     """Raft index of the entry that removed them."""
     why: str
@@ -36,26 +36,28 @@ class LogPage:
     """The `after` of the next page; with `order` "desc" its `until`. To resume later, store
     `cursor`."""
     more: bool
-    """True if the page ends before its range does, as far as the node has applied that."""
+    """True if the page ends before the part of its range that the node has applied."""
     gaps: list[LogGap]
     after: int
-    """Raft index behind which the range begins."""
+    """Raft index after which the range begins."""
     until: int
     """The range's last Raft index, as far as the node has applied it."""
     streams: int
     """Number of streams that matched."""
     index: int
-    """Raft index that the answering node had applied."""
+    """Raft index that the responding node had applied."""
     lag_ms: int
-    """Time since the answering node heard from the leader."""
+    """Time since the responding node heard from the leader."""
     within: str | None = None
-    """The next page's `within`, if this one ends in an entry of more than 32 MiB. `next` is the
-    entry before it then."""
+    """The next page's `within`, if this one ends in an entry of more than 32 MiB. In that case
+    `next` is the preceding entry.
+    """
     cluster: str | None = None
     """Id of the cluster; the Raft indexes mean nothing in another one."""
     began: int = 0
-    """The applied index at which the reader began with all that was kept, else 0. What had been
-    removed by then is no gap to it."""
+    """The applied index at which the reader started from the oldest retained record, else 0.
+    Records removed before that do not count as gaps.
+    """
     _batches: list[tuple[int, str]] = field(default_factory=list, repr=False, compare=False)
     """For each record the number of its batch within its entry, and its stream's id."""
 
@@ -110,7 +112,7 @@ _decoder = msgspec.msgpack.Decoder(_Answer)
 
 
 def log_page_from(body: Any, *, is_down: bool) -> LogPage:
-    """Return the page in an answer's body. Raises MalformedAnswer."""
+    """Return the page in a response's body. Raises MalformedAnswer."""
     records: list[Record] = []
     batches: list[tuple[int, str]] = []
     try:

@@ -1,4 +1,4 @@
-"""Answers about streams: receipts, pages of records, and a stream's state."""
+"""Responses about streams: receipts, pages of records, and a stream's state."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..record import Record
 from .decoding import Decoder, field_of, list_of, typed
 
 READ_BYTES = 1024 * 1024
-"""Default of `max_bytes`: the bytes that a node scans for one answer."""
+"""Default of `max_bytes`: the bytes that a node scans for one response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,11 +36,11 @@ class Receipt:
     index: int
     """Raft index of the append. A read with `after=index` sees the batch at any node."""
     duplicate: bool
-    """True if the append was a repeat, and this is the receipt of the first one."""
+    """True if the append was a duplicate, and this is the original receipt."""
     durability: str
     """`quorum`: the batch is on the disks of a majority."""
     stream_id: str | None = None
-    """Id of the stream, which a later one of its name does not share; None from an older node."""
+    """Id of the stream, which differs if the stream is recreated; None from an older node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,14 +56,14 @@ class Page:
     high_watermark: int
     """End of the committed records, exclusive."""
     index: int
-    """Raft index that the answering node had applied."""
+    """Raft index that the responding node had applied."""
     term: int
     lag_ms: int
-    """Time since the answering node heard from the leader."""
+    """Time since the responding node heard from the leader."""
     why: str | None = None
     """The reason why the page is empty, if it is."""
     stream_id: str | None = None
-    """Id of the stream, which a later one of its name does not share; None from an older node."""
+    """Id of the stream, which differs if the stream is recreated; None from an older node."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ def producer_from(shape: Any) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class StoredBatches:
-    """A read's answer as stored batches; the page's other fields are in the HTTP headers."""
+    """A read's response as stored batches; the page's other fields are in the HTTP headers."""
 
     headers: Mapping[str, str]
     body: bytes

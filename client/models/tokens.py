@@ -1,4 +1,4 @@
-"""Answers about access tokens."""
+"""Responses about access tokens."""
 
 from __future__ import annotations
 

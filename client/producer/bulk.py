@@ -1,8 +1,8 @@
-"""The values of one `send_many`, from their check to their outcome.
+"""The values of one `send_many`, from validation to outcome.
 
     Bulk ──> BulkPart, BulkPart, …  as many of its rows as go into one batch
 
-The bulk's future is done when all rows have been taken and each part is settled, in whatever order.
+The bulk's future is done when all rows have been taken and each part has an outcome, in any order.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class BulkPart:
         self.outcome: Outcome | None = None
 
     def succeed(self, first_offset: int) -> int:
-        """Settle the part as written from `first_offset` on; return the offset after it."""
+        """Mark the part as written from `first_offset` on; return the offset after it."""
         end = first_offset + self.count
         self._settle(range(first_offset, end))
         return end
@@ -96,7 +96,7 @@ class Bulk:
         part.fail(refusal)
 
     def see_settled(self) -> None:
-        """Count one part as settled, and settle the future after the last one."""
+        """Count one part as finished, and resolve the future after the last one."""
         self._settled_count += 1
         if self._settled_count == len(self._parts) and not self.next_size:
             # Parts refer to the bulk: dropping them spares the garbage collector a cycle.
@@ -118,7 +118,7 @@ class Bulk:
 
 
 def listed_values(values: Iterable[Record | bytes | str]) -> list[Record | bytes | str]:
-    """Return `values` as a list. Raises TypeError for one value: a str would go by letters."""
+    """Return `values` as a list. Raises TypeError for a single value, such as a str."""
     if isinstance(values, str | bytes | bytearray | memoryview | Record):
         raise TypeError(f"values: expected an iterable of values, got {type(values).__name__}")
     return [*values]

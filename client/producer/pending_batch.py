@@ -92,7 +92,7 @@ class PendingBatch:
         return self._packed
 
     def succeed(self, receipt: Receipt) -> None:
-        """Tell every sender its records' offsets."""
+        """Resolve every sender's futures with the records' offsets."""
         offset = receipt.first_offset
         for sender in self._senders:
             offset = sender.succeed(offset)

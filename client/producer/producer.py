@@ -96,7 +96,7 @@ class BatchingProducer:
         self._linger: asyncio.TimerHandle | None = None
         """The timer that ends the open batch's linger."""
         self._is_due = False
-        """True if the open batch has lingered, and waits for a batch in flight to settle."""
+        """True if the open batch has lingered, and waits for a batch in flight to finish."""
         self._buffered_bytes = 0
         self._closed_count = 0
         self._settled_count = 0
@@ -164,8 +164,8 @@ class BatchingProducer:
         Records stay in order with those of `send`, at a fraction of its cost per record. All values
         are checked before the first is accepted. They go in as many batches as the limits require,
         so other producers' records may come between them, as may those that other tasks send
-        through this producer while the call waits. If it is cancelled while waiting, a part has
-        been accepted.
+        through this producer while the call waits. If it is cancelled while waiting, some of the
+        values may have been accepted.
 
         The future's offsets are in the order of the values. It fails with Refused if no value was
         written, and with MixedOutcome, which lists each part, if the outcomes differ.
@@ -193,7 +193,7 @@ class BatchingProducer:
             self._see_added(batch, taken)
 
     def _bound_loop(self) -> asyncio.AbstractEventLoop:
-        """Return the running loop; called once a batch, since the look-up costs a system call.
+        """Return the running loop; called once per batch, since the look-up costs a system call.
 
         Raises ClientUnusable if the loop has changed.
         """
@@ -274,7 +274,7 @@ class BatchingProducer:
             self.end_linger()
 
     async def _next_settled(self) -> None:
-        """Wait until the next batch is settled."""
+        """Wait until the next batch has an outcome."""
         if self._settling is None:
             self._settling = asyncio.get_running_loop().create_future()
         await asyncio.shield(self._settling)
@@ -292,7 +292,7 @@ class BatchingProducer:
     async def close(self) -> None:
         """Flush, then accept nothing more. Raises the first failure that was never inspected.
 
-        After `abort` it raises nothing: the caller asks the futures of the records it gave up.
+        After `abort` it raises nothing: the caller checks the futures of the aborted records.
         """
         if self._is_closed:
             return
@@ -317,7 +317,7 @@ class BatchingProducer:
             self.log_unseen()
 
     def log_unseen(self) -> None:
-        """Log how many records are unsettled, or failed without their futures being inspected."""
+        """Log how many records are pending, or failed without their futures being inspected."""
         failed_count, failure = self._unseen.take()
         open_count = self._window.record_count + len(self._open.rows)
         if failed_count + open_count:
@@ -329,7 +329,7 @@ class BatchingProducer:
             )
 
     async def abort(self) -> None:
-        """Accept nothing more; what is not settled yet fails with OutcomeUnknown."""
+        """Accept nothing more; records that are still pending fail with OutcomeUnknown."""
         self._is_closed = True
         _used.pop(self, None)
         self._on_close(self)
@@ -357,7 +357,7 @@ class BatchingProducer:
 
 
 def add_failure(error: BaseException, failure: CuteError) -> None:
-    """Note `failure` on `error`, which ended the producer's block and would hide it."""
+    """Add `failure` as a note to `error`, which ended the producer's block and would hide it."""
     if failure is not error:
         error.add_note(f"Also, records sent earlier were refused or lost: {failure}")
 

@@ -1,11 +1,11 @@
-"""Registered producers, of which each single append borrows one for its sequence number.
+"""A pool of registered producers: each single append borrows one for its sequence number.
 
 The cluster appends a batch with a producer's id and sequence once, however often it is sent, so
 every append can be retried safely.
 
 - A producer serves one append at a time: its sequences reach the cluster in order.
-- It returns to the pool only when the outcome is definite. After an unknown outcome nobody may use
-  that sequence again, because a late copy of the append could take it: the producer is given up.
+- It returns to the pool only when the outcome is definite. After an unknown outcome that sequence
+  must not be reused, because a late copy of the append could take it: the producer is discarded.
 - A refusal does not use up the sequence.
 """
 
@@ -72,9 +72,9 @@ class ProducerPool:
     ) -> Receipt:
         """Run `send` with the stamp of a free producer; wait for one if all are taken.
 
-        `send` notes in `attempts` if an attempt was left unanswered. Raises what `send` raises,
-        OutcomeUnknown in place of a refusal that does not settle an unanswered attempt, Throttled
-        when none became free in time.
+        `send` records in `attempts` whether an attempt got no response. Raises what `send` raises,
+        OutcomeUnknown instead of a refusal if such an attempt may still be applied, Throttled
+        if no producer became free in time.
         """
         if self._slots.locked():
             await self._wait_for_slot(attempts)

@@ -1,14 +1,14 @@
 """The batches of one producer that are in flight, in the order of their sequences.
 
-    queue ──> flights (at most `in_flight`, sequences k, k+1, …) ──> settled, oldest first
+    queue ──> flights (at most `in_flight`, sequences k, k+1, …) ──> resolved, oldest first
 
 - The cluster appends sequence k+1 of a producer only after k. A batch that overtakes another
   is refused with out_of_order_sequence, waits until it is the oldest, and is sent again.
-- A flight is settled when it is the oldest and its outcome is final.
-- Refused for good: its sequence stays unused, so nothing behind it can have been appended, nor can
-  a late copy be. The later batches go back into the queue, in order, and are sent by a newly
+- A flight is resolved when it is the oldest and its outcome is final.
+- Permanently refused: its sequence stays unused, so nothing after it can have been appended, nor
+  can a late copy be. The later batches go back into the queue, in order, and are sent by a newly
   registered producer, because a late copy must not find its old sequence in use again.
-- Outcome unknown: nothing may be sent after it without a risk to the order. Everything accepted so
+- Outcome unknown: nothing may be sent after it without risking reordering. Everything accepted so
   far fails with OutcomeUnknown; later records are sent by a newly registered producer.
 """
 
@@ -60,7 +60,11 @@ class _Flight:
 
 
 class SendWindow:
-    """The queue and the flights of one producer, on one event loop; `run` is its only task."""
+    """The queue and the flights of one producer, on one event loop; `run` is its only task.
+
+    At most `in_flight` batches are in flight. They have consecutive sequences, and are resolved
+    oldest first.
+    """
 
     def __init__(
         self,
@@ -92,7 +96,7 @@ class SendWindow:
 
     @property
     def record_count(self) -> int:
-        """Number of records that are not settled."""
+        """Number of records that are not resolved yet."""
         batches = [*self._queue, *(flight.batch for flight in self._flights)]
         return sum(batch.count for batch in batches)
 
@@ -106,7 +110,7 @@ class SendWindow:
         self._wake.set()
 
     async def run(self) -> None:
-        """Send and settle until cancelled."""
+        """Send batches and resolve them until cancelled."""
         try:
             while True:
                 self._wake.clear()
@@ -119,7 +123,7 @@ class SendWindow:
             await self.close()
 
     async def close(self) -> None:
-        """Fail all unsettled batches with OutcomeUnknown. `run` must not be running."""
+        """Fail all unresolved batches with OutcomeUnknown. `run` must not be running."""
         await self._abandon(OutcomeUnknown("the producer was closed before a response arrived"))
 
     async def _fill(self) -> None:
@@ -196,12 +200,12 @@ class SendWindow:
             self._sequence = flight.stamp[2]
         self._fail(flight.batch, refusal)
         if is_worth_repeating(refusal):
-            # It was tried as long as allowed. To try each batch behind it as long in turn would
+            # Its timeout is used up. Giving each later batch a full timeout in turn would
             # make a flush last for hours.
             self._fail_waiting(flight.started_at, refusal)
 
     async def _settle_lost(self, flight: _Flight, lost: Refused) -> None:
-        """Send everything again by another producer, if nothing can have been appended."""
+        """Resend everything with a new producer, if nothing can have been appended."""
         flight.batch.losses += 1
         if flight.attempts.unanswered:
             await self._abandon(unknown(lost))
@@ -227,7 +231,7 @@ class SendWindow:
                 self._fail(batch, failure)
 
     async def _ground(self) -> list[_Flight]:
-        """Stop all flights and return those without a receipt; the producer is given up."""
+        """Stop all flights and return those without a receipt; the producer is discarded."""
         flights = list(self._flights)
         self._flights.clear()
         self._producer = None

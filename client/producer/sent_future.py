@@ -18,10 +18,10 @@ _lock = threading.Lock()
 
 
 class SentFuture(concurrent.futures.Future[T]):
-    """The future of sent records. It cannot be cancelled: they are on their way.
+    """The future of sent records. It cannot be cancelled: they are already queued or in flight.
 
     A `Future`'s lock and two lists take longer to make than a record takes to send. So they are
-    made only when somebody waits or adds a callback, which for most records is never.
+    made only when a caller waits or adds a callback, which for most records is never.
     """
 
     _outcome: Any = _OPEN

@@ -1,4 +1,4 @@
-"""Batches as bytes: the one that a client sends, and the stored ones that a read answers.
+"""Batches as bytes: the one that a client sends, and the stored ones that a read returns.
 
     header   crc u32 │ magic "CL" │ version u8 │ codec u8 │ size u32 │ count u32 │ span u32
              base_offset u64 │ timestamp i64 │ max_timestamp i64 │ term u64 │ index u64
@@ -52,7 +52,7 @@ _SparseRow: TypeAlias = tuple[
 ]  # fmt: skip
 
 _encoder = msgspec.msgpack.Encoder()
-# Typed decoding stops at the first byte that does not fit: time and memory go by a body's size,
+# Typed decoding stops at the first byte that does not fit: time and memory depend on a body's size,
 # whatever lengths it claims.
 _decoder = msgspec.msgpack.Decoder(list[_PackedRow])
 _sparse_decoder = msgspec.msgpack.Decoder(list[_SparseRow])
@@ -78,7 +78,7 @@ def row_of(record: Record) -> RecordRow:
 def row_size(row: RecordRow) -> int:
     """Return how many bytes `row` takes in a body, give or take ten.
 
-    Raises ValueError for headers that are no Unicode.
+    Raises ValueError for headers that are not valid Unicode.
     """
     size = BARE_ROW_BYTES + len(row.value or b"")
     if row.key is not None:
@@ -177,7 +177,7 @@ def _rows_of(batch: bytes) -> list[_PackedRow]:
 
 @dataclass(slots=True)
 class Cut:
-    """The wanted part of an answer's batches: the records of [start, end), within two limits."""
+    """The requested part of received batches: the records of [start, end), within two limits."""
 
     start: int
     end: int
@@ -188,7 +188,7 @@ class Cut:
 
 
 def records_in(batches: bytes, cut: Cut) -> tuple[list[Record], int]:
-    """Return the records wanted of the batches, and the offset to go on from.
+    """Return the requested records of the batches, and the next offset.
 
     Raises MalformedAnswer.
     """

@@ -1,6 +1,6 @@
 """The client's side of the framed protocol: appends and subscriptions without HTTP.
 
-`node/frames/codec.py` describes the frames. Pure, no I/O. Unknown fields of answers are ignored.
+`node/frames/codec.py` describes the frames. Pure, no I/O. Unknown fields of responses are ignored.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class Frame(NamedTuple):
 
 
 class MalformedFrame(ValueError):
-    """The bytes are no frame, so the start of the next frame is unknown too."""
+    """The bytes are not a valid frame, so the start of the next frame is unknown too."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()

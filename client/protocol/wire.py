@@ -1,4 +1,4 @@
-"""Requests and answers of the HTTP API as bytes: pure functions, no I/O. For batches see `batches`.
+"""Requests and responses of the HTTP API as bytes; no I/O. For batches see `batches`.
 
 Bodies are JSON or msgpack, the same structure in both, except for keys and values:
 
@@ -46,12 +46,12 @@ LEADER_HEADER = "Cute-Leader"
 TERM_HEADER = "Cute-Term"
 INDEX_HEADER = "Cute-Index"
 CLUSTER_HEADER = "Cute-Cluster"
-"""The cluster's id, in answers and requests: a node of another cluster refuses the request."""
+"""The cluster's id, in responses and requests: a node of another cluster refuses the request."""
 STREAM_ID_HEADER = "Cute-Stream-Id"
-"""The stream's id, in answers and requests: a request for another stream of that name is refused.
+"""The stream's id, in responses and requests: a request for another stream of that name is refused.
 """
 PARTITIONS_HEADER = "Cute-Partitions"
-"""Number of the stream's partitions, in an answer that covers only one of them."""
+"""Number of the stream's partitions, in a response that covers only one of them."""
 IDEMPOTENCY_KEY_HEADER = "Idempotency-Key"
 RETRY_AFTER_HEADER = "Retry-After"
 
@@ -75,7 +75,7 @@ _PROBLEM_MEMBERS = frozenset(
 
 
 class MalformedAnswer(ValueError):
-    """An answer's body does not match its content type, or the fields that the call expects."""
+    """A response's body does not match its content type, or the fields that the call expects."""
 
 
 # --- records
@@ -133,7 +133,7 @@ def pack_transaction(
 
 
 def record_from(shape: Mapping[str, Any]) -> Record:
-    """Return a record as a read answers it, from JSON or msgpack. Raises MalformedAnswer."""
+    """Return a record of a read response, from JSON or msgpack. Raises MalformedAnswer."""
     try:
         headers, pairs = shape.get("headers") or NO_HEADERS, shape.get("header_list")
         return Record(
@@ -204,7 +204,7 @@ def decode_body(content_type: str, body: bytes) -> Any:
 
 
 def json_body(members: Mapping[str, object]) -> bytes:
-    """Return an object in JSON. Raises TypeError or ValueError that names the member to blame."""
+    """Return an object in JSON. Raises TypeError or ValueError that names the invalid member."""
     return b"{%s}" % b", ".join(
         b'"%s": %s' % (name.encode(), _in_json(name, value)) for name, value in members.items()
     )
@@ -241,7 +241,7 @@ def quoted(value: int | str | bytes, name: str = "key") -> str:
 
 
 def error_from(status: int, headers: Mapping[str, str], body: bytes) -> CuteError | None:
-    """Return the failure in an HTTP answer, or None for a 2xx.
+    """Return the failure in an HTTP response, or None for a 2xx.
 
     A 5xx without a node's problem body (from a proxy, or a crash) leaves the outcome unknown.
     """
@@ -252,7 +252,7 @@ def error_from(status: int, headers: Mapping[str, str], body: bytes) -> CuteErro
 
 
 def failure_of(status: int, problem: Mapping[str, Any], retry_after_s: float | None) -> CuteError:
-    """Return the exception for a problem and its status, which is no 2xx."""
+    """Return the exception for a problem and its status, which is not 2xx."""
     code = problem.get("code")
     if code == TOO_OLD:
         problem = {**problem, "detail": "this node's version is too old for this request"}

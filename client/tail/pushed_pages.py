@@ -1,8 +1,7 @@
 """The pages of a stream as a node pushes them through a framed connection.
 
-The node sends while it has credit, a number of bytes that is renewed as pages are taken. A node
-that speaks no frames is asked for one page after the other (long polls), and so is each node if
-only the records of one key are wanted.
+The node sends while it has credit, a number of bytes that is renewed as pages are taken. Long polls
+are used instead if the node does not support the framed protocol, or the tail filters by key.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from ..transport.caller import ClusterCaller
 from ..transport.framed import Subscription
 
 _UNPACKED_BYTES_MAX = 4 * MiB
-"""Decompressed bytes of one page. Nodes size pushed pages by stored bytes, so one may give many."""
+"""Decompressed bytes of one page. Nodes size pushed pages by stored bytes, so one may be split."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +117,7 @@ class PushedPages:
         self._caller.leave_node()
 
     def close(self) -> None:
-        """Tell the node that no more pages are wanted."""
+        """Cancel the subscription at the node."""
         subscription, self._subscription, self._rest = self._subscription, None, None
         if subscription is not None:
             subscription.close()

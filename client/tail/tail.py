@@ -1,4 +1,4 @@
-"""A subscription to a stream: one page after the other, from whichever node answers."""
+"""A subscription to a stream: page by page, from whichever node responds."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _log = logging.getLogger(__name__)
 OnGap = Literal["raise", "skip"]
 
 LAG_MS_MAX = 5000
-"""Time without leader contact after which a node that has nothing new is left for another."""
+"""Time without leader contact after which a node that has nothing new is abandoned for another."""
 BEYOND_S_MAX = 30.0
-"""Time for which an offset beyond the high watermark is blamed on a lagging node."""
+"""Time for which an offset beyond the high watermark is attributed to a lagging node."""
 
 
 class Tail:
@@ -42,7 +42,7 @@ class Tail:
         self._beyond_since: float | None = None
 
     async def pages(self) -> AsyncGenerator[Page, None]:
-        """Yield pages with records, in order and without a hole, for ever.
+        """Yield pages with records, in order and without gaps, forever.
 
         Raises Gap, and every refusal that is not worth retrying.
         """
@@ -65,7 +65,7 @@ class Tail:
             self._source.close()
 
     async def _page(self) -> Page | None:
-        """Return the next page, None if it has to be asked for once more."""
+        """Return the next page, or None if the request must be retried."""
         try:
             return await self._source.page(self._offset)
         except OffsetTrimmed as trimmed:
@@ -87,7 +87,7 @@ class Tail:
         """Move to the oldest kept record. Raises Gap if `on_gap` is "raise"."""
         start, end = self._offset, trimmed.log_start_offset
         if start is None or start < 0:
-            # Trimmed between the node's look at the log start and its read: ask again.
+            # Trimmed after the node looked up the log start, but before its read: retry.
             return
         if end <= start:
             raise trimmed

@@ -22,13 +22,13 @@ class Call:
     body: bytes | None = None
     content_type: str = wire.JSON
     wait_s: float = 0.0
-    """Time for which the node may delay its answer (long poll)."""
+    """Time for which the node may delay its response (long poll)."""
     writes: bool = False
-    """True if the request changes something, so that without an answer its outcome is unknown."""
+    """True if the request changes something, so that without a response its outcome is unknown."""
     repeatable: bool = True
     """True if the request is idempotent, and may be resent after an unknown outcome."""
     leader_first: bool = False
-    """True to ask the leader first, although any node can answer."""
+    """True to ask the leader first, although any node can serve it."""
     tells_timeout: bool = False
     """True if the route takes a `timeout_ms` parameter."""
     framed: FramedAppend | None = None
@@ -36,5 +36,5 @@ class Call:
 
     @property
     def shows_session(self) -> bool:
-        """True if the answer must be at least as new as the session token."""
+        """True if the response must be at least as new as the session token."""
         return "after" in self.query and self.query["after"] is None

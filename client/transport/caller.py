@@ -1,4 +1,4 @@
-"""Calls to the cluster: attempts at one node after the other until an answer is final."""
+"""Calls to the cluster: attempts at one node after another until a response is final."""
 
 from __future__ import annotations
 
@@ -40,8 +40,8 @@ from .session import Session
 _log = logging.getLogger(__name__)
 
 ATTEMPT_S = 10.0
-"""Longest wait for an answer, besides the time to send the body and a long poll's wait. A
-repeatable call is given up sooner if the other nodes give reason to (`leader_watch.py`).
+"""Longest wait for a response, besides the time to send the body and a long poll's wait. An
+idempotent call is abandoned sooner if probes show that waiting is pointless (`leader_watch.py`).
 """
 CONNECT_S = 5.0
 """Longest wait for a framed connection."""
@@ -49,14 +49,19 @@ PATIENCE_S = 5.0
 """Longest wait for a pushed page, even an empty one, before another node is asked."""
 BODY_BYTES_PER_S = 2 * 1024 * 1024
 SERVER_SHARE = 0.8
-"""Share of an attempt's time that the node is told to use, so that its answer still arrives."""
+"""Fraction of an attempt's time that the node may use, so that its response still arrives."""
 
 
 T = TypeVar("T")
 
 
 class ClusterCaller:
-    """The sender of one client's calls, with retries; used on one event loop."""
+    """The sender of one client's calls, with retries; used on one event loop.
+
+    It owns the session, the list of nodes, the connection pools and the leader watch. A write that
+    is not idempotent is never resent after an unknown outcome, and every attempt that may have been
+    applied is recorded in `Attempts.unanswered`.
+    """
 
     def __init__(
         self,
@@ -82,11 +87,11 @@ class ClusterCaller:
         self._endpoints.take_over(parent._endpoints)
 
     async def call(self, call: Call, attempts: Attempts, decode: Callable[[Any], T]) -> T:
-        """Send `call` and return `decode` of its 2xx answer; `decode` may raise MalformedAnswer.
+        """Send `call` and return `decode` of its 2xx response; `decode` may raise MalformedAnswer.
 
-        If another cluster answers in place of the known one, continue with it, unless
+        If another cluster responds instead of the known one, continue with it, unless
         `attempts.cluster` is set. Raises a final refusal (`attempts.unanswered` tells whether an
-        earlier attempt may have been carried out). At the deadline it raises OutcomeUnknown if one
+        earlier attempt may have been applied). At the deadline it raises OutcomeUnknown if one
         may have been, else the last refusal or ClusterUnreachable. Raises ClientUnusable after
         `close`, and on another event loop.
         """
@@ -102,7 +107,7 @@ class ClusterCaller:
     async def _outcome(
         self, call: Call, attempts: Attempts, decode: Callable[[Any], T]
     ) -> _Answered[T] | CuteError:
-        """Return the answer, or the failure that `call` raises."""
+        """Return the response, or the failure that `call` raises."""
         tried: set[str] = set()
         """Nodes asked in this round."""
         told: dict[str, str] = {}
@@ -126,7 +131,7 @@ class ClusterCaller:
                 continue
             if _ends(call, failure):
                 return failure
-            is_said = call.writes and failure.request_id  # by a node, which tells more than silence
+            is_said = call.writes and failure.request_id  # a node's error beats a timeout
             if is_said or not isinstance(failure, ClusterUnreachable | OutcomeUnknown):
                 refusal = failure
             all_tried = not self._untried(call, tried)
@@ -146,8 +151,8 @@ class ClusterCaller:
     async def follow(
         self, stream: str, offset: int | None, after: int | None, stream_id: str | None
     ) -> Subscription | None:
-        """Subscribe to a stream; return None if the best node speaks no frames, or seems to belong
-        to another cluster.
+        """Subscribe to a stream; return None if the best node lacks the framed protocol, or seems
+        to belong to another cluster.
 
         Raises ClusterUnreachable, and ClientUnusable as `call` does.
         """
@@ -192,11 +197,11 @@ class ClusterCaller:
         return head, batches
 
     def has_nearer(self, subscription: Subscription) -> bool:
-        """Tell whether the subscription is at a far node although a near one would serve it."""
+        """Return whether the subscription is at a far node although a near one would serve it."""
         return self._endpoints.has_nearer(subscription.node)
 
     def leave_node(self) -> None:
-        """Avoid the node that answered last, for a while."""
+        """Avoid the node that responded last, for a while."""
         self._endpoints.leave(monotonic())
 
     def _untried(self, call: Call, tried: Collection[str]) -> list[str]:
@@ -208,7 +213,7 @@ class ClusterCaller:
     async def _attempt(
         self, call: Call, node: str, attempts: Attempts, decode: Callable[[Any], T]
     ) -> _Answered[T] | CuteError:
-        """Ask one node; return its answer or failure, and note an unknown outcome in `attempts`."""
+        """Ask one node; return its response or failure; track unknown outcomes in `attempts`."""
         known = self.session.cluster
         if known is not None and attempts.cluster not in (None, known):
             return SessionLost(
@@ -253,7 +258,7 @@ class ClusterCaller:
     async def _ask_watched(
         self, call: Call, node: str, attempts: Attempts
     ) -> HttpAnswer | FramedAnswer:
-        """Ask one node, until the leader watch gives the attempt up. Raises NotSent, NoAnswer."""
+        """Ask one node, until the leader watch abandons the attempt. Raises NotSent, NoAnswer."""
         if not call.repeatable:
             return await self._ask(call, node, attempts)
         began = monotonic()
@@ -273,7 +278,10 @@ class ClusterCaller:
                 raise NoAnswer(*reasons) from error
 
     async def _ask(self, call: Call, node: str, attempts: Attempts) -> HttpAnswer | FramedAnswer:
-        """Send an append as a frame if the node may lead, else HTTP. Raises NotSent, NoAnswer."""
+        """Send an append as a frame if the node may be the leader, else over HTTP.
+
+        Raises NotSent, NoAnswer.
+        """
         if call.framed is not None and self._endpoints.may_lead(node):
             assert call.body is not None
             timeout_s = self._timeout_s(call, attempts)
@@ -291,8 +299,8 @@ class ClusterCaller:
         return await self._send(call, node, attempts)
 
     def _is_to_pass_on(self, failure: CuteError | None) -> bool:
-        """Tell whether the node that refused a framed append must forward it over HTTP: it knows no
-        leader yet, or one that this client has not reached.
+        """Return whether the node that refused a framed append must forward it over HTTP: it knows
+        no leader yet, or one that this client has not reached.
         """
         if not isinstance(failure, NoLeader):
             return False
@@ -327,15 +335,15 @@ class ClusterCaller:
     def learn(self, cluster: ClusterInfo) -> None:
         """Remember the members, so that writes go straight to the leader, and the feature level."""
         if cluster.fenced_by is not None:
-            return  # these are the members of a cluster that is over
+            return  # these are the members of a cluster that was replaced
         members = [(node.id, node.http) for node in cluster.nodes]
         self._endpoints.learn(members, cluster.leader, cluster.term, cluster.applied_index)
         self.session.feature_level = max(self.session.feature_level, cluster.feature_level or 0)
 
     async def cluster_at(self, node: str, timeout_s: float) -> ClusterInfo | None:
-        """Return `node`'s view of the cluster, or None if it answers something else.
+        """Return `node`'s view of the cluster, or None if it returns something else.
 
-        Raises ConnectionError if it does not answer in time, or belongs to another cluster.
+        Raises ConnectionError if it does not respond in time, or belongs to another cluster.
         """
         call = Call("GET", wire.path_of("v1", "cluster"))
         try:
@@ -354,7 +362,7 @@ class ClusterCaller:
             raise ConnectionError(str(error)) from error
 
     async def close(self) -> None:
-        """Close the connections. Calls that wait for an answer end soon, with ClientUnusable."""
+        """Close the connections. Calls that wait for a response end soon, with ClientUnusable."""
         self.lifetime.end()
         await self._watch.close()
         await self._framed.close()
@@ -372,17 +380,17 @@ def _decoded(
     try:
         return _Answered(decode(answer.shape()))
     except wire.MalformedAnswer as error:
-        # A 2xx that cannot be read: whatever was asked for has been done.
+        # A 2xx that cannot be read: the request has been applied.
         attempts.unanswered = True
         return OutcomeUnknown(f"{answer.node}: {error}")
 
 
 def _ends(call: Call, failure: CuteError) -> bool:
-    """Tell whether no other attempt may follow."""
+    """Return whether the failure rules out another attempt."""
     is_open = isinstance(failure, OutcomeUnknown) and call.writes and not call.repeatable
     return is_open or not is_worth_repeating(failure)
 
 
 def _share_ms(timeout_s: float) -> int:
-    """Return the `timeout_ms` that a node gets of an attempt's time."""
+    """Return the node's share of an attempt's time, as `timeout_ms`."""
     return min(60_000, max(1, int(timeout_s * SERVER_SHARE * 1000)))

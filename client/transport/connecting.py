@@ -1,4 +1,4 @@
-"""TCP connections to nodes: to whichever of a name's addresses answers."""
+"""TCP connections to nodes: to whichever of a name's addresses responds."""
 
 from __future__ import annotations
 

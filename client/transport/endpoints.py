@@ -1,13 +1,13 @@
 """The nodes a client knows, and which to ask next. Pure: the time comes in as an argument.
 
-- A URL that was given stays for ever: nodes may advertise addresses this client cannot reach.
+- A URL that was given stays forever: nodes may advertise addresses this client cannot reach.
 - A URL that was learnt from `/v1/cluster` is used while the cluster lists it. A client that was
   given only https URLs uses no http one: tokens and records would go in the clear.
-- A node that failed is set aside, and so is one that was only heard of. No call waits for it while
-  there are others: it is probed in the background, and comes back when it answers.
-- Probes also measure distance. What any node can answer goes to a far one only if no near one will
-  do. A node is far once several probes have said so: a single slow answer may be a busy moment.
-  A node that is catching up comes last however near it is: its reads are old, or wait.
+- A node that failed is set aside, and so is one that has not been contacted yet. No call waits for
+  it while there are others: it is probed in the background, and comes back when it responds.
+- Probes also measure distance. A request that any node can serve goes to a far node only if no near
+  one is usable. A node is far once several probes were slow: a single slow response may be due to
+  load. A node that is catching up comes last however near it is: its reads are stale, or wait.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ LEARN_S = 30.0
 LEARN_S_IN_TROUBLE = 5.0
 """Interval of that refresh after a node failed, or an unknown one was named as the leader."""
 FAR_S = 0.01
-"""Time by which a far node's quickest probe exceeds twice that of the nearest node."""
+"""Margin by which a far node's fastest probe exceeds twice that of the nearest node."""
 BEHIND_MS = 2_000
 """Age of the oldest entry that a node lacks, from which it counts as catching up."""
 PROBES_SURE = 3
@@ -49,10 +49,16 @@ class _Endpoint:
     is_probed: bool = False
     """True once a first probe has been sent."""
     probes_s: tuple[float, ...] = ()
-    """Times that the newest answered probes took."""
+    """Durations of the latest successful probes."""
 
 
 class Endpoints:
+    """The known nodes with their health and distance, and the last known leader and term.
+
+    URLs that the user gave are never dropped, so `candidates` is never empty. A list of members is
+    never replaced by one from a lower Raft index, until `forget_cluster`.
+    """
+
     def __init__(self, urls: Sequence[str] | str, scheme: str = "http") -> None:
         """Take base URLs, or comma-separated lists like CUTE_SERVER; HOST:PORT gets `scheme`.
 
@@ -68,7 +74,7 @@ class Endpoints:
         self._url_of: dict[str, str] = {}
         """The members' base URLs by their ids."""
         self._members_index = 0
-        """Raft index that the node had applied whose list of members is in use."""
+        """Applied Raft index of the node that supplied the current list of members."""
         self._leader: str | None = None
         self._preferred: str | None = None
         self._term = 0
@@ -91,8 +97,8 @@ class Endpoints:
     def candidates(self, *, leader_first: bool) -> list[str]:
         """Return the URLs to ask, best first: all that are not set aside, or else every one.
 
-        The order is: the leader if wanted and known, nodes that know a leader, nodes that keep up,
-        near nodes, the node that answered last, members before unlisted nodes, then the order
+        The order is: the leader if requested and known, nodes that know a leader, nodes that keep
+        up, near nodes, the node that responded last, members before unlisted nodes, then the order
         given. Among nodes that are set aside, the one whose probe is due soonest comes first.
         """
         leader = self._leader_url if leader_first else None
@@ -113,7 +119,7 @@ class Endpoints:
         vars(self).update(deepcopy(vars(other)))
 
     def is_given(self, url: str) -> bool:
-        """Tell whether the user gave this URL; a learnt one may belong to a stranger by now."""
+        """Return whether the user gave this URL; a learnt one may now belong to another server."""
         endpoint = self._endpoints.get(url)
         return endpoint is not None and endpoint.given
 
@@ -127,7 +133,7 @@ class Endpoints:
         return self._url_of.get(self._leader or "")
 
     def may_lead(self, url: str) -> bool:
-        """Tell whether the node at `url` may be the leader: no other one is known to be."""
+        """Return whether the node at `url` may be the leader: no other one is known to be."""
         return self._leader_url in (None, url)
 
     @property
@@ -150,7 +156,7 @@ class Endpoints:
             self._endpoints[url] = _Endpoint(url, given=False, is_aside=True)
 
     def answered(self, url: str, leader: str | None, term: int = 0) -> None:
-        """Note that the node at `url` answered, and named `leader` as the leader of `term`."""
+        """Note that the node at `url` responded, and named `leader` as the leader of `term`."""
         self._preferred = url
         self._leader = leader or None
         if leader and term > self._term:
@@ -161,7 +167,7 @@ class Endpoints:
             endpoint.is_lonely = not leader
 
     def is_there(self, url: str, now: float, *, is_lonely: bool = False) -> None:
-        """Note that the node at `url` answered a probe, and whether it knew no leader.
+        """Note that the node at `url` responded to a probe, and whether it knew no leader.
 
         A node that is set aside comes back, unless the probe came before it was due.
         """
@@ -172,14 +178,14 @@ class Endpoints:
                 endpoint.is_aside = False
 
     def measured(self, url: str, taken_s: float, behind_ms: int = 0) -> None:
-        """Note the time that the node at `url` took to answer a probe, and how far it is behind."""
+        """Note the time that the node at `url` took to respond to a probe, and its lag."""
         if endpoint := self._endpoints.get(url):
             endpoint.is_behind = behind_ms >= BEHIND_MS
             endpoint.probes_s = (*endpoint.probes_s, taken_s)[-PROBES_SURE:]
             self._find_far()
 
     def _slow(self) -> list[_Endpoint]:
-        """Return the nodes that have answered all their probes much later than the nearest."""
+        """Return the nodes whose probes were all much slower than the nearest node's."""
         known = [each for each in self._endpoints.values() if each.probes_s]
         near_s = [min(each.probes_s) for each in known if not (each.is_aside or each.is_lonely)]
         limit_s = 2 * min(near_s, default=float("inf")) + FAR_S
@@ -189,11 +195,11 @@ class Endpoints:
         self._far = {each.url for each in self._slow() if len(each.probes_s) == PROBES_SURE}
 
     def has_nearer(self, url: str) -> bool:
-        """Tell whether the node at `url` is far, and a read would now go to a near one."""
+        """Return whether the node at `url` is far, and a read would now go to a near one."""
         return url in self._far and self.candidates(leader_first=False)[0] not in self._far
 
     def is_still_away(self, url: str, now: float) -> None:
-        """Note an unanswered probe of `url`; it counts only against a node that is set aside."""
+        """Note a failed probe of `url`; it counts only against a node that is set aside."""
         endpoint = self._endpoints.get(url)
         if endpoint is not None and endpoint.is_aside:
             self.failed(url, now)
@@ -212,7 +218,7 @@ class Endpoints:
             endpoint.ask_at = min(endpoint.ask_at, now + ASIDE_S_FIRST)
 
     def leave(self, now: float) -> None:
-        """Set the node that answered last aside."""
+        """Set the node that responded last aside."""
         if self._preferred is not None:
             self.failed(self._preferred, now)
 
@@ -232,8 +238,9 @@ class Endpoints:
             endpoint.ask_at = now + pause
 
     def due(self, now: float) -> list[str]:
-        """Return the URLs to probe now: those whose time aside is over, those whose distance is
-        unsure, and, if the list of members is due for a refresh, those behind and one other.
+        """Return the URLs to probe now: those set aside whose pause is over, those whose distance
+        is uncertain, and, if the list of members is due for a refresh, the lagging ones and one
+        other.
 
         Nodes take turns with the refresh: a removed node does not know the members that came later.
         """
@@ -291,7 +298,7 @@ class Endpoints:
 def base_url(url: str, scheme: str = "http") -> str:
     """Return `url` without a trailing slash; a bare HOST:PORT gets `scheme`.
 
-    Raises ValueError if it is no http or https base URL.
+    Raises ValueError if it is not an http or https base URL.
     """
     text = url.strip().rstrip("/")
     if "://" not in text and re.search(r":\d+$", text):

@@ -8,4 +8,4 @@ class NotSent(Exception):
 
 
 class NoAnswer(Exception):
-    """The request may have been carried out, but its answer did not arrive."""
+    """The request may have been applied, but its response did not arrive."""

@@ -1,7 +1,7 @@
 """One framed connection to a node: many appends in flight at once, and pages that the node pushes.
 
 The frames are those of `protocol/frames.py`. NotSent is raised for a request that was certainly not
-sent, NoAnswer for one that may have been carried out.
+sent, NoAnswer for one that may have been applied.
 """
 
 from __future__ import annotations
@@ -22,18 +22,18 @@ from .failures import NoAnswer, NotSent
 _log = logging.getLogger(__name__)
 
 REFUSED_S = 60.0
-"""Time for which only HTTP is used with a node that answered the preamble without frames."""
+"""Time for which only HTTP is used with a node that rejected the preamble."""
 SILENT_S = 5.0
-"""Time for which only HTTP is used with a node that did not answer the preamble."""
+"""Time for which only HTTP is used with a node that did not respond to the preamble."""
 IDLE_S = 300.0
 """Longest idle time after which a connection is reused: later the node may be closing it."""
 CREDIT_BYTES = 1024 * 1024
 """Limit of the bytes of pages in flight to one subscriber."""
 SILENCE_S = 0.5
-"""Least time that an append waits for any byte from the node before its connection is dropped."""
+"""Minimum time that an append waits for any byte from the node before its connection is dropped."""
 _GATHERED_BYTES_MAX = 64 * 1024
 _RECEIVED_BYTES_MAX = 256 * 1024
-"""Size of the receive buffer. Without one, asyncio allocates this much for each answer."""
+"""Size of the receive buffer. Without one, asyncio allocates this much for each response."""
 
 _hello_decoder = msgspec.msgpack.Decoder(Hello)
 _receipt_decoder = msgspec.msgpack.Decoder(ReceiptAnswer)
@@ -41,7 +41,7 @@ _problem_decoder = msgspec.msgpack.Decoder(ProblemAnswer)
 
 
 class NoFrames(Exception):
-    """The node does not speak frames; it may be asked again after `for_s` seconds."""
+    """The node does not support the framed protocol; try it again after `for_s` seconds."""
 
     def __init__(self, detail: str, for_s: float) -> None:
         super().__init__(detail)
@@ -49,7 +49,11 @@ class NoFrames(Exception):
 
 
 class FramedConnection(asyncio.BufferedProtocol):
-    """A framed connection, usable from when `hello` is done until it is lost."""
+    """A framed connection, usable from when `hello` is done until it is lost.
+
+    It owns the appends in flight and the subscriptions, both by request id. When the connection is
+    lost, all of them fail with NoAnswer.
+    """
 
     def __init__(self, token: str | None = None) -> None:
         loop = asyncio.get_running_loop()
@@ -86,7 +90,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         return self._cluster or None
 
     def is_of(self, cluster: str | None) -> bool:
-        """Tell whether the node can belong to `cluster`; an older node, which sends no id, can."""
+        """Return whether the node can belong to `cluster`; older nodes send no id, and can."""
         return cluster is None or self._cluster in (cluster, msgspec.UNSET)
 
     def abort(self) -> None:
@@ -111,7 +115,7 @@ class FramedConnection(asyncio.BufferedProtocol):
     async def append(
         self, head: bytes, batch: bytes, timeout_s: float
     ) -> ReceiptAnswer | ProblemAnswer:
-        """Send an append and return its answer. Raises NotSent, NoAnswer, BatchTooLarge."""
+        """Send an append and return its response. Raises NotSent, NoAnswer, BatchTooLarge."""
         began = monotonic()
         limit = self.frame_bytes_max
         if frames.append_size(head, batch) > limit:
@@ -162,7 +166,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         return subscription
 
     def tell(self, frame: bytes) -> None:
-        """Send a frame that has no answer, without flow control: these are few and small."""
+        """Send a frame that has no response, without flow control: these are few and small."""
         if not self._is_lost:
             self._used_at = monotonic()
             self._transport.write(frame)
@@ -172,7 +176,7 @@ class FramedConnection(asyncio.BufferedProtocol):
             self.tell(frames.unfollow_frame(request_id))
 
     def _send(self, frame: bytes) -> None:
-        """Write now if the connection is idle or enough is queued; else in the loop's next turn."""
+        """Write now if the connection is idle or enough is queued; else in the next iteration."""
         if not self._outgoing and self._waiting:
             self._loop.call_soon(self._flush)
         self._outgoing.append(frame)
@@ -224,7 +228,7 @@ class FramedConnection(asyncio.BufferedProtocol):
         if subscription is not None and kind in (frames.PAGE, frames.PROBLEM):
             subscription.take(frame)
         elif kind == frames.PAGE:
-            pass  # it was on its way when the subscriber left
+            pass  # it was in flight when the subscriber left
         elif kind == frames.RECEIPT or (kind == frames.PROBLEM and frame.request_id):
             decoder = _receipt_decoder if kind == frames.RECEIPT else _problem_decoder
             answer = self._waiting.get(frame.request_id)
@@ -304,10 +308,10 @@ class Subscription:
         return self._connection.hello.result().beat_ms / 1000
 
     async def page(self, patience_s: float) -> tuple[PageHead, bytes]:
-        """Return the next page's head and batches; empty ones tell that the node is alive.
+        """Return the next page's head and batches; empty pages are heartbeats.
 
-        Raises NoAnswer when the connection is lost or nothing comes in time, the refusal that ends
-        the subscription, MalformedFrame.
+        Raises NoAnswer when the connection is lost or nothing arrives in time, the refusal that
+        ends the subscription, MalformedFrame.
         """
         if not self._pages:
             await self._wait(patience_s)

@@ -1,7 +1,7 @@
-"""Framed connections to the nodes, one for each, and the appends that go through them.
+"""Framed connections to the nodes, one per node, and the appends that go through them.
 
-Retries are the caller's affair (`caller.py`). A node that does not speak frames, an older one or
-one behind a proxy, is asked by HTTP for a while.
+Retries are left to `caller.py`. If a node does not support the framed protocol (an older one, or
+one behind a proxy), HTTP is used for a while.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class FramedAppend:
 
 @dataclass(frozen=True, slots=True)
 class FramedAnswer:
-    """A node's answer to a framed append, with the interface of an `HttpAnswer`."""
+    """A node's response to a framed append, with the interface of an `HttpAnswer`."""
 
     node: str
     answer: ReceiptAnswer | ProblemAnswer
@@ -72,17 +72,21 @@ class FramedAnswer:
         return 1 if isinstance(self.answer, ProblemAnswer) else self.answer.partitions
 
     def failure(self) -> CuteError | None:
-        """Return the answer's failure, or None for a receipt."""
+        """Return the response's failure, or None for a receipt."""
         return None if isinstance(self.answer, ReceiptAnswer) else failure_in(self.answer)
 
     def shape(self) -> dict[str, Any]:
-        """Return the receipt's fields; the answer must be a receipt."""
+        """Return the receipt's fields; the response must be a receipt."""
         assert isinstance(self.answer, ReceiptAnswer)
         return self.answer.receipt
 
 
 class FramedPool:
-    """The framed connections to all nodes; used on one event loop."""
+    """The framed connections to all nodes; used on one event loop.
+
+    It keeps at most one connection per node, and concurrent callers share one attempt to open it.
+    It also remembers the nodes for which only HTTP is used, and until when.
+    """
 
     def __init__(self, trust: ssl.SSLContext | None = None, token: str | None = None) -> None:
         """`trust` is the TLS context for https; None for the system's CAs."""
@@ -103,10 +107,10 @@ class FramedPool:
         timeout_s: float,
         timeout_ms: int,
     ) -> FramedAnswer | None:
-        """Send one append to `node` and return its answer; None if it speaks no frames, or belongs
-        to another cluster than `cluster`.
+        """Send one append to `node` and return its response; None if it lacks the framed protocol,
+        or does not belong to `cluster`.
 
-        The node is told to take `timeout_ms` at most. Raises NotSent or NoAnswer.
+        `timeout_ms` is the node's time limit. Raises NotSent or NoAnswer.
         """
         connection = self._connections.get(node)
         began = monotonic()
@@ -117,7 +121,7 @@ class FramedPool:
                 return None
         head = append.head(timeout_ms)
         if frames.append_size(head, batch) > connection.frame_bytes_max:
-            # The limit rises with streams' settings, and only a new greeting tells of that.
+            # The limit rises with streams' settings, and only a new HELLO reports it.
             connection = await self._greeted(node, timeout_s)
             if connection is None or not connection.is_of(cluster):
                 return None
@@ -127,8 +131,8 @@ class FramedPool:
     async def opened(
         self, node: str, cluster: str | None, timeout_s: float
     ) -> FramedConnection | None:
-        """Return the connection to `node`; None if it speaks no frames, or belongs to another
-        cluster than `cluster`. Raises NotSent, ClientUnusable after `close`.
+        """Return the connection to `node`; None if it lacks the framed protocol, or does not belong
+        to `cluster`. Raises NotSent, ClientUnusable after `close`.
         """
         connection = await self._any(node, timeout_s)
         if connection is None or connection.is_of(cluster):
@@ -167,7 +171,7 @@ class FramedPool:
             opening.exception()  # mark it retrieved: the caller may have stopped waiting
 
     async def _open(self, node: str) -> FramedConnection | None:
-        """Connect and wait for the node's greeting. Raises NotSent."""
+        """Connect and wait for the node's HELLO. Raises NotSent."""
         url = urlsplit(node)
         if url.path:
             self._http_only_until[node] = float("inf")  # a path means a proxy, which speaks HTTP

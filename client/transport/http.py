@@ -1,7 +1,7 @@
 """One request to one node, over kept-alive connections.
 
-h11 knows HTTP, asyncio connects. A whole HTTP client would take longer to import than everything
-else here, and commands that ask once would mostly wait for that.
+It uses h11 on asyncio connections. A whole HTTP client would take longer to import than everything
+else here, and commands that make one request would mostly wait for that.
 """
 
 from __future__ import annotations
@@ -56,12 +56,12 @@ class HttpAnswer:
 
     @property
     def leader(self) -> str | None:
-        """Id of the leader, as far as the answering node knows."""
+        """Id of the leader, as far as the responding node knows."""
         return self.headers.get(wire.LEADER_HEADER)
 
     @property
     def term(self) -> int:
-        """The answering node's Raft term; 0 if the header is missing."""
+        """The responding node's Raft term; 0 if the header is missing."""
         told = self.headers.get(wire.TERM_HEADER, "")
         return int(told) if told.isdecimal() else 0
 
@@ -77,7 +77,7 @@ class HttpAnswer:
         return int(told) if told.isdecimal() else 1
 
     def failure(self) -> CuteError | None:
-        """Return the answer's failure, or None for a 2xx."""
+        """Return the response's failure, or None for a 2xx."""
         return wire.error_from(self.status, self.headers, self.body)
 
     def shape(self) -> Any:
@@ -112,7 +112,7 @@ def destination_of(node: str) -> Destination:
 
 
 class Lost(NoAnswer):
-    """The connection was closed before anything was answered."""
+    """The connection was closed before a response arrived."""
 
 
 class HttpConnection(asyncio.BufferedProtocol):
@@ -132,11 +132,11 @@ class HttpConnection(asyncio.BufferedProtocol):
     def is_usable(self) -> bool:
         """True if another request may be sent."""
         is_free = self._http.our_state is h11.IDLE and not self._transport.is_closing()
-        is_sent = self._transport.get_write_buffer_size() == 0  # else the answer came early
+        is_sent = self._transport.get_write_buffer_size() == 0  # else the response came early
         return is_free and is_sent and monotonic() - self._used_at < IDLE_S
 
     async def ask(self, request: h11.Request, body: bytes) -> tuple[h11.Response, bytes]:
-        """Return the answer and its body. Raises NoAnswer."""
+        """Return the response and its body. Raises NoAnswer."""
         answer: asyncio.Future[tuple[h11.Response, bytes]]
         answer = self._answer = asyncio.get_running_loop().create_future()
         events = (request, h11.Data(data=body), h11.EndOfMessage())
@@ -144,7 +144,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         try:
             response, content = await answer
             if response.status_code >= 300 and len(body) > UNREAD_BYTES_MAX:
-                self.abort()  # the answer may have come before the body was sent; TLS hides that
+                self.abort()  # the response may have come before the body was sent; TLS hides that
             return response, content
         finally:
             self._answer = None
@@ -197,7 +197,7 @@ class HttpConnection(asyncio.BufferedProtocol):
         self._response, self._body = None, []
         self._used_at = monotonic()
         is_over = self._http.our_state is h11.DONE and self._http.their_state is h11.DONE
-        if is_over and not self._http.trailing_data[0]:  # extra bytes would pass for an answer
+        if is_over and not self._http.trailing_data[0]:  # extra bytes would corrupt a response
             self._http.start_next_cycle()
 
 
@@ -223,10 +223,10 @@ class HttpPool:
         body: bytes | None,
         timeout_s: float,
     ) -> HttpAnswer:
-        """Send one request and read its whole answer within `timeout_s`.
+        """Send one request and read its whole response within `timeout_s`.
 
-        Redirects are not followed. Raises NotSent, also if a server that is no node answers without
-        a possible side effect; NoAnswer; ClientUnusable after `close`.
+        Redirects are not followed. Raises NotSent, also if a server other than a node responds and
+        there can be no side effect; NoAnswer; ClientUnusable after `close`.
         """
         place = destination_of(node)
         headers = {**place.headers, **headers}
@@ -248,7 +248,7 @@ class HttpPool:
             except Lost:
                 if is_new or method != "GET":
                     raise
-                continue  # the node closed it while it lay idle
+                continue  # the node closed it while it was idle
             finally:
                 self._put_back(node, connection)
             return _answer_of(node, response, content)
@@ -297,7 +297,7 @@ class HttpPool:
 
 
 def _answer_of(node: str, response: h11.Response, body: bytes) -> HttpAnswer:
-    """Return a response as an answer. Raises NotSent if it is no node's, and had no effect."""
+    """Return an `HttpAnswer`. Raises NotSent if it is not from a node, and had no effect."""
     headers = {name.decode().title(): value.decode("latin-1") for name, value in response.headers}
     may_be_done = response.status_code >= 500 and response.status_code != 501
     if wire.NODE_HEADER not in headers and not may_be_done:

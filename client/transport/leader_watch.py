@@ -1,19 +1,19 @@
-"""The leader watch: background probes that find out who leads and which nodes are reachable.
+"""The leader watch: background probes that find the leader and the reachable nodes.
 
-While the client is in use, one node is asked for the members now and then, and nodes that were set
+While the client is in use, one node is asked for the members periodically, and nodes that were set
 aside are probed (`endpoints.py`).
 
-A missing answer may mean that the node hangs, or that it is busy. To tell these apart, all nodes
-are probed while an attempt waits for long: one probe a node at a time, however many attempts wait.
-An attempt is given up, to be repeated elsewhere, when
+A missing response may mean that the node hangs, or that it is busy. To tell these apart, all nodes
+are probed while an attempt is slow: one probe per node at a time, however many attempts wait. An
+attempt is abandoned, and retried elsewhere, when
 
 - another node names another leader, of a newer term than was known when the attempt was sent: the
-  node asked leads no more, or forwarded the attempt to one that does not;
-- the node asked is silent for a while, and another node answers. A write waits longer for a node
-  that still leads: any other node would forward it there;
-- a page or a long poll is overdue, and the leader does not hear that node either.
+  node asked is no longer the leader, or forwarded the attempt to a former leader;
+- the node asked is silent for a while, and another node responds. A write waits longer for a node
+  that is still the leader: any other node would forward it there;
+- a page or a long poll is overdue, and the leader has lost contact with that node too.
 
-A leader that answers anything else is waited for: repeating what it is working on only adds to its
+The client keeps waiting for a leader that responds to other requests: a retry would only add to its
 load. A subscriber waits for its next page in the same way.
 """
 
@@ -37,11 +37,11 @@ WAITED_S = 0.25
 PERIOD_S = 0.1
 """Shortest time between two probes of a node."""
 SILENT_S = 1.0
-"""Silence after which a node is left for another one."""
+"""Silence after which a node is abandoned for another one."""
 LEADER_SILENT_S = 2.0
-"""Silence after which a write leaves a node, as long as no other node leads."""
+"""Silence after which a write leaves a node, unless another node is the leader."""
 UNHEARD_MS = 500
-"""Time without a word to the leader after which a node counts as gone for those who read there."""
+"""Time without leader contact after which a node's readers treat it as down."""
 ASKED_MAX = 8
 """Maximum number of nodes that are probed at once."""
 ANSWER_S = 5.0
@@ -50,11 +50,11 @@ ANSWER_S = 5.0
 
 @dataclass(slots=True, eq=False)
 class Waiting:
-    """One attempt that waits for its answer."""
+    """One attempt that waits for its response."""
 
     node: str
     since: float
-    """Time from which the answer is due: when the attempt was sent, plus a long poll's wait."""
+    """Time from which the response is due: when the attempt was sent, plus a long poll's wait."""
     term: int
     """The newest Raft term with a known leader when the attempt was sent."""
     writes: bool
@@ -73,11 +73,14 @@ class View:
     leader: str | None
     """Base URL of the leader, as far as that node knows."""
     unheard: Collection[str | None] = ()
-    """Base URLs of the nodes that it has not heard for `UNHEARD_MS`."""
+    """Base URLs of the nodes that it has not heard from for `UNHEARD_MS`."""
 
 
 def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -> str | None:
-    """Return why to give up the attempt after `view`; the node asked was heard at `heard_at`."""
+    """Return the reason to abandon the attempt given `view`, or None.
+
+    `heard_at` is when the attempt's node last responded.
+    """
     if view.node == waiting.node or now < waiting.since:
         return None
     other_leads = view.leader is not None and view.leader != waiting.node
@@ -91,9 +94,11 @@ def reason_to_leave(waiting: Waiting, view: View, heard_at: float, now: float) -
 
 
 class LeaderWatch:
-    """The prober of one client, used on one event loop. `ask(node, timeout_s)` returns the node's
-    view of the cluster, or None for another answer, and raises ConnectionError if there is none.
-    `learn` is called with each view.
+    """The prober of one client, used on one event loop.
+
+    It owns the waiting attempts and the probe tasks, and runs at most one probe per node.
+    `ask(node, timeout_s)` returns the node's view of the cluster, or None for another response, and
+    raises ConnectionError if there is none. `learn` is called with each view.
     """
 
     def __init__(
@@ -117,8 +122,8 @@ class LeaderWatch:
     def over(
         self, node: str, give_up: Callable[[str], None], *, hold_s: float, writes: bool
     ) -> Iterator[None]:
-        """Watch an attempt at `node`, which may delay its answer by `hold_s`; call `give_up` with
-        the reason if waiting is in vain.
+        """Watch an attempt at `node`, which may delay its response by `hold_s`; call `give_up` with
+        the reason if waiting is pointless.
         """
         since = monotonic() + hold_s
         waiting = Waiting(
@@ -132,7 +137,7 @@ class LeaderWatch:
             self._waiting.pop(waiting, None)
 
     def heard(self, node: str) -> None:
-        """Note that `node` has answered."""
+        """Note that `node` has responded."""
         now = self._heard_at[node] = monotonic()
         if now - self._looked_around_at >= PERIOD_S:
             self._look_around(now)

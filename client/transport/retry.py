@@ -2,8 +2,8 @@
 
 The rule that keeps the promise "refused means certainly not written": once one attempt may have
 reached the leader, a later refusal says only that *this* attempt had no effect. The earlier one
-may sit in a socket buffer and be carried out afterwards, so the outcome is unknown unless the
-refusal holds for every attempt alike.
+may sit in a socket buffer and be applied afterwards, so the outcome is unknown unless the
+refusal applies to every attempt.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ _CONCLUSIVE = (BatchTooLarge, IdempotencyConflict, InvalidRequest, RecordTooLarg
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Pauses that double, with jitter so that clients do not return in step."""
+    """Pauses that double, with jitter so that clients do not retry in lockstep."""
 
     first_s: float = 0.05
     longest_s: float = 1.0
@@ -51,16 +51,16 @@ class Attempts:
     deadline: float
     rounds: int = 0
     unanswered: bool = False
-    """True if an attempt may have been carried out without an answer that says so."""
+    """True if an attempt may have been applied without a response that says so."""
     cluster: str | None = None
-    """The only cluster that may carry the call out, as issuer of its producer or lease; or None."""
+    """The only cluster that may apply the call, as issuer of its producer or lease; or None."""
 
     def remaining_s(self, now: float) -> float:
         return max(0.0, self.deadline - now)
 
 
 def is_worth_repeating(failure: CuteError) -> bool:
-    """Tell whether another attempt, perhaps at another node, may end differently.
+    """Return whether another attempt, perhaps at another node, may end differently.
 
     That is `retryable` of the failure's class, except for a full disk, which outlasts a call.
     """
@@ -84,13 +84,13 @@ def settled(refusal: Refused, *, unanswered: bool, if_offset: int | None = None)
     if not unanswered or isinstance(refusal, _CONCLUSIVE):
         return refusal
     if isinstance(refusal, ConditionFailed) and refusal.actual > (if_offset or 0):
-        # Next offsets only grow: a condition that lies behind can never come true again.
+        # Next offsets only grow: an offset that was passed can never match again.
         return refusal
     return unknown(refusal)
 
 
 def unknown(failure: CuteError) -> OutcomeUnknown:
-    """Return the failure of an append that may have been carried out; `failure` came last."""
+    """Return the failure of an append that may have been applied; `failure` came last."""
     if isinstance(failure, OutcomeUnknown):
         return failure
     return OutcomeUnknown(

@@ -10,7 +10,7 @@ _log = logging.getLogger(__name__)
 
 @dataclass(slots=True)
 class Session:
-    """A session, which restarts if the cluster is set up anew or restored while the client runs."""
+    """A session, which restarts if the cluster is recreated or restored while the client runs."""
 
     cluster: str | None = None
     """The cluster's id; None until a node has sent it, which older ones do not."""
@@ -19,9 +19,9 @@ class Session:
     feature_level: int = 0
     """The highest feature level that the cluster has reported."""
     _heard_at: float = float("-inf")
-    """Time of the last answer from a node of the cluster, seconds of the monotonic clock."""
+    """Time of the last response from a node of the cluster, seconds of the monotonic clock."""
     _other: str | None = None
-    """Id of another cluster whose nodes have answered."""
+    """Id of another cluster whose nodes have responded."""
     _other_at: float = float("-inf")
     _warned_of: tuple[str | None, str | None] | None = None
     """This session's cluster and the other one, at the last warning."""
@@ -30,9 +30,9 @@ class Session:
         self.index = max(self.index, index)
 
     def hear(self, cluster: str | None, now: float, *, may_replace: bool = True) -> bool:
-        """Note an answer from a node of `cluster`; return whether that is this session's cluster.
+        """Note a response from a node of `cluster`; return whether that is this session's cluster.
 
-        Without `may_replace`, another cluster is only a stranger at a former member's address.
+        Without `may_replace`, another cluster is ignored: it only reuses a former member's address.
         """
         self.cluster = self.cluster or cluster
         if self.may_be(cluster):
@@ -43,11 +43,11 @@ class Session:
         return False
 
     def may_be(self, cluster: str | None) -> bool:
-        """Tell whether `cluster` can be this session's; an unknown id matches any."""
+        """Return whether `cluster` can be this session's; an unknown id matches any."""
         return None in (cluster, self.cluster) or cluster == self.cluster
 
     def warn_of(self, cluster: str | None, node: str) -> None:
-        """Log, once, that the given address `node` leads to another cluster than this session's."""
+        """Log, once, that the given address `node` belongs to a different cluster."""
         if self._warned_of != (self.cluster, cluster):
             self._warned_of = self.cluster, cluster
             _log.warning(
@@ -58,7 +58,7 @@ class Session:
             )
 
     def follow_cluster(self, since: float) -> bool:
-        """Switch to the other cluster if only its nodes answered after `since`; tell if so."""
+        """Switch to the other cluster if only its nodes responded after `since`; True if so."""
         if not self._heard_at < since <= self._other_at:
             return False
         self.begin_anew(f"the nodes now belong to cluster {self._other}")

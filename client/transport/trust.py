@@ -60,7 +60,7 @@ def system_trust() -> ssl.SSLContext:
 
 
 def reason_of(error: OSError) -> str:
-    """Return the reason of a failed connection, in plain words for TLS errors."""
+    """Return the reason for a failed connection, in plain words for TLS errors."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"certificate verification failed: {error.verify_message}"
     if isinstance(error, ssl.SSLError) and error.reason in _NO_TLS:
@@ -69,4 +69,4 @@ def reason_of(error: OSError) -> str:
 
 
 _NO_TLS = frozenset({"WRONG_VERSION_NUMBER", "PACKET_LENGTH_TOO_LONG", "RECORD_LAYER_FAILURE"})
-"""OpenSSL's reasons for an answer in plain text."""
+"""OpenSSL's reasons for a response in plain text."""

@@ -36,7 +36,7 @@ class Said:
 
 @dataclass(frozen=True, slots=True)
 class Taken:
-    """The cluster's answer to a worker: new jobs under one lease, and lost ones."""
+    """The cluster's response to a worker: new jobs under one lease, and lost ones."""
 
     lease: int
     jobs: list[tuple[int, Record]]
@@ -44,7 +44,7 @@ class Taken:
     lost: list[int]
     """Offsets of jobs that other workers got, because this one held them too long."""
     suspects: list[int]
-    """Offsets of jobs with which a worker once fell silent: report `begun` before starting one."""
+    """Offsets of jobs whose earlier worker became unresponsive: report `begun` before each."""
     removed: list[RemovedJobs]
     """Jobs of the group whose records were removed before they were done."""
 
@@ -74,8 +74,7 @@ class Exchange:
         self._options = options
         self._timeout_s = timeout_s
         self.knows_ahead: bool | None = None
-        """True if the cluster tells begun jobs from prefetched ones; None before its first answer.
-        """
+        """True if the cluster distinguishes begun from prefetched jobs; None until it responds."""
 
     async def say(
         self,
@@ -88,7 +87,7 @@ class Exchange:
     ) -> Taken:
         """Report on jobs and take up to `take` more, which count as begun unless `is_ahead`.
 
-        Every report may be repeated. Raises as `ClusterCaller.call` does.
+        Every report is idempotent. Raises as `ClusterCaller.call` does.
         """
         body = self._options | _members_of(said)
         if take:

@@ -17,13 +17,13 @@ _log = logging.getLogger(__name__)
 
 LONGEST_PAUSE_S = 300
 ERROR_CHARS_MAX = 500
-"""A dead letter keeps no more of an error's text."""
+"""Maximum length of the error text that a dead letter keeps."""
 
 
 class Job:
     """A `record` to process inside `with job` or `async with job`; a normal exit marks it as done.
 
-    An exception in the block is logged and suppressed, and the record comes again, to any free
+    An exception in the block is logged and suppressed, and the record is redelivered to any free
     worker: after one second, then two, four …, five minutes at most. `attempt` counts from 1. If
     the worker itself ends meanwhile, by `KeyboardInterrupt` or a cancelled task, others get the
     record at once, and the attempt does not count.
@@ -61,7 +61,7 @@ class Job:
         self.ends_at = ends_at
         """End of the job's lease, by `uptime_s`; no other worker gets the job before."""
         self.is_suspect = False
-        """True if a worker fell silent while it held this job."""
+        """True if a worker became unresponsive while it held this job."""
         self.is_begun = False
         self.is_noted = False
         """True once the cluster knows the job's outcome."""

@@ -1,4 +1,4 @@
-"""Suspects: jobs with which a worker once fell silent, and which may crash this one too."""
+"""Suspects: jobs whose earlier worker became unresponsive, and which may crash this one too."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ TOGETHER = 100
 
 class Suspects:
     """A queue for jobs that arrived together with suspects. It releases them as loops ask for jobs,
-    and reports each suspect as begun before it is.
+    and reports each suspect as begun before releasing it.
     """
 
     def __init__(
@@ -53,7 +53,7 @@ class Suspects:
         self._moved.set()
 
     async def run(self, then: Callable[[], None]) -> None:
-        """Hand the jobs out, for ever; call `then` each time that the queue is finished."""
+        """Hand the jobs out, forever; call `then` each time that the queue is finished."""
         while True:
             await self._until(lambda: self.are_there)
             while self.waiting:
@@ -75,14 +75,14 @@ class Suspects:
         return {job for job, _ in [*self._ended]}
 
     def _is_last_try(self, job: Job) -> bool:
-        """Tell whether the next crash may make `job` a dead letter. It then runs alone in this
-        process, so that no other job can be the cause or suffer.
+        """Return whether the next crash may make `job` a dead letter. It then runs alone in this
+        process, so that no other job can cause the crash or be blamed for it.
         """
         return job.is_suspect and self._attempts is not None and job.attempt + 1 >= self._attempts
 
     def _next(self) -> list[Job]:
         """Take either one job at its last attempt, or several that are not."""
-        # A crash counts as an attempt at all of them: any more than the waiting loops can take
+        # A crash counts as an attempt for each of them: jobs beyond what the waiting loops can take
         # would be blamed without having run.
         count = TOGETHER if self._attempts is None else self._wanted()
         jobs = [self.waiting.popleft()]
@@ -100,7 +100,7 @@ class Suspects:
             await self._until(lambda: self._is_over(jobs[0]) or uptime_s() >= jobs[0].ends_at)
 
     def _is_over(self, job: Job) -> bool:
-        """Tell whether `job`'s outcome is reported, or goes with the next report of `begun`."""
+        """Return whether `job`'s outcome is reported, or goes with the next report of `begun`."""
         is_next_said = bool(self.waiting) and self.waiting[0].is_suspect
         return job.is_noted or (is_next_said and job in self._unsaid())
 

@@ -34,7 +34,7 @@ IDLE_S = 1.0
 LEAVING_S = 10.0
 """Time limit of the last report, when the block is left."""
 GAPS_MAX = 100
-"""Most gaps that wait for a loop to raise them; older ones are only logged."""
+"""Maximum number of gaps that wait for a loop to raise them; older ones are only logged."""
 
 T = TypeVar("T")
 
@@ -43,10 +43,10 @@ class Worker:
     """One of the workers that share a stream: each record is a job of one worker at a time.
 
     Loop over it for its jobs; several tasks or threads may do so at once. It prefetches as many
-    jobs as it finishes in a moment, and renews their leases. If it crashes, or loses the cluster
-    for longer than `ttl`, other workers get its jobs, so a job may be done twice. Records of one
-    key come in order, one at a time. A job that ends after the worker's block raises
-    ClientUnusable, and is done again.
+    jobs as it finishes in a moment, and renews their leases. If it crashes, or loses contact with
+    the cluster for longer than `ttl`, other workers get its jobs, so a job may be done twice.
+    Records with the same key are delivered in order, one at a time. A job that ends after the
+    worker's block raises ClientUnusable, and is redelivered.
 
     The loop raises LeaseLost while a consumer of the group holds the stream's lease, UnknownStream
     (also for the stream of dead letters), and every other refusal that is not retryable. With
@@ -88,7 +88,7 @@ class Worker:
         self._ahead = 1
         """Number of jobs to keep prefetched."""
         self._may_be_more = False
-        """True if the last answer had as many jobs as were asked for."""
+        """True if the last response had as many jobs as were asked for."""
         self._fetching = 0
         """Number of loops that wait for a job."""
         self._loop: asyncio.AbstractEventLoop
@@ -148,7 +148,7 @@ class Worker:
     ) -> TxReceipt:
         """Append the results of a job and mark it as done, atomically and exactly once.
 
-        After OutcomeUnknown the same call may be repeated. Raises LeaseLost if another worker has
+        After OutcomeUnknown the same call may be retried. Raises LeaseLost if another worker has
         the job, and otherwise as the client's `transact` does.
         """
         assert job.record.offset is not None
@@ -316,7 +316,7 @@ class Worker:
             return [job for job in jobs if job.record.offset not in lost]
 
     async def _report(self) -> None:
-        """Report outcomes that have not gone with a request for more jobs."""
+        """Report outcomes that were not sent with a request for more jobs."""
         while True:
             await self._news.wait()
             await asyncio.sleep(GATHER_S)
@@ -397,7 +397,7 @@ class Worker:
     def _report_removed(self, removed: RemovedJobs) -> None:
         facts = asdict(removed)
         _log.warning("%s", removed, extra=facts)
-        # As for a consumer, records from before the group existed are no gap.
+        # As for a consumer, records from before the group existed are not a gap.
         if self._raises_gaps and removed.reason != BEFORE_FIRST_WORKER:
             self._gaps.append(Gap(removed.start, removed.end, facts=facts, detail=str(removed)))
             self._arrived.set()

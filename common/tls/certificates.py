@@ -1,8 +1,8 @@
 """A node's certificate, its key and the CA it trusts, read again whenever their files change.
 
-A certificate says which node holds it by one URI among its alternative names, `cute:node:n1`, which
-is compared byte by byte. Nothing else in it counts between nodes, neither host names nor the common
-name: those have wildcards, several spellings, and may be in certificates for other purposes.
+A certificate identifies its node by one URI among its subject alternative names, `cute:node:n1`,
+which is compared byte by byte. Nodes ignore everything else in it, including host names and the
+common name: those have wildcards, several spellings, and may be in certificates for other purposes.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ LOOK_S: Final = 5.0
 """Time between two checks of the files."""
 DAY_S: Final = 86_400
 WARNING_S: Final = 30 * DAY_S
-"""Time before a certificate's end from which a warning is logged once a day."""
+"""Time before a certificate expires from which a warning is logged once a day."""
 REMIND_S: Final = 60.0
-"""Time between two lines about unusable files, or about a certificate that everybody refuses."""
+"""Time between two log lines about unusable files, or about a certificate that peers refuse."""
 _AT_ANY_TIME: Final = ssl.VerifyFlags(0x200000)
 """OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which Python has no name for."""
 
@@ -52,19 +52,23 @@ class Contexts:
     to_clients: ssl.SSLContext
     """Context that accepts clients."""
     from_nodes: ssl.SSLContext
-    """Context that accepts other nodes, which have to show a certificate of the CA."""
+    """Context that accepts other nodes, which must present a certificate from the CA."""
     to_nodes: ssl.SSLContext
     """Context that connects to other nodes; its user has to compare `node_named_by`."""
     to_http: ssl.SSLContext
     """Context that connects to other nodes as a client does, by host name."""
     ends: Mapping[str, float]
-    """End of each file's certificate, seconds since the epoch, by setting."""
+    """Expiry of each file's certificate, seconds since the epoch, by setting."""
     fault: str = ""
-    """The reason that peers refuse the certificate's dates; empty if they are valid."""
+    """A message if the certificate is expired or not yet valid, else empty."""
 
 
 class Certificates:
-    """A node's TLS files and their contexts. Read `current` anew for each connection."""
+    """A node's TLS files and their contexts. Read `current` anew for each connection.
+
+    `current` is replaced only by files that pass a test handshake and name this node. A valid
+    certificate is never replaced by one that is expired or not yet valid.
+    """
 
     def __init__(self, files: TlsFiles, node: str, host: str) -> None:
         """Load the files of `node`, whose host name is `host`. Raises BadCertificate."""
@@ -80,19 +84,19 @@ class Certificates:
         self._warn()
 
     def move(self, other: Certificates) -> None:
-        """Use the files of `other`. BadCertificate if they are out of date and ours are not."""
+        """Use the files of `other`. Raises BadCertificate if only ours have valid dates."""
         if other.current.fault and not self._is_refused():
             raise BadCertificate(other.current.fault)
         self._files, self._seen, self.current = other._files, other._seen, other.current
 
     async def watch(self) -> None:
-        """Check the files every `LOOK_S`, for ever."""
+        """Check the files every `LOOK_S`, forever."""
         while True:
             await asyncio.sleep(LOOK_S)
             await asyncio.to_thread(self.look)
 
     def look(self) -> None:
-        """Take new files over if they are good; else log what is wrong, every `REMIND_S`."""
+        """Load the files if they are new and valid; else log the problem every `REMIND_S`."""
         try:
             contents = self._contents()
             is_new = contents != self._seen or self._is_refused()
@@ -121,7 +125,7 @@ class Certificates:
         self.files_fault = fault
 
     def _is_refused(self) -> bool:
-        """Return whether the certificates in use are refused for their dates."""
+        """Return whether the certificates in use are expired or not yet valid."""
         current = self.current
         return bool(current.fault) or min(current.ends.values()) <= time.time()
 
@@ -148,7 +152,7 @@ class Certificates:
         return tuple(_read(setting, path) for setting, path in named.items())
 
     def _load(self) -> Contexts:
-        """Make contexts of the files, and try them in a handshake with each other."""
+        """Build contexts from the files, and test them in a handshake with each other."""
         to_clients = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
         to_clients.minimum_version = ssl.TLSVersion.TLSv1_2
         from_nodes = self._with_certificate(ssl.PROTOCOL_TLS_SERVER)
@@ -181,10 +185,10 @@ class Certificates:
         to_clients: ssl.SSLContext,
         to_http: ssl.SSLContext,
     ) -> tuple[dict[str, Any], str]:
-        """Return this node's certificate, and the fault of its dates, if any.
+        """Return this node's certificate, and a message if it is expired or not yet valid.
 
-        Other faults raise BadCertificate. These do not: a node that starts with an expired
-        certificate has to be running when the new one comes.
+        Other faults raise BadCertificate. Invalid dates do not: a node must be able to start with
+        an expired certificate, and load the new one when it arrives.
         """
 
         def meet() -> dict[str, Any]:
@@ -270,7 +274,7 @@ def _end_of(certificate: Mapping[str, Any]) -> float:
 def _meet(
     server: ssl.SSLContext, client: ssl.SSLContext, host: str | None = None
 ) -> dict[str, Any]:
-    """Let both shake hands in memory; return the server's certificate. Raises SSLError."""
+    """Run a handshake in memory; return the server's certificate. Raises SSLError."""
     there, back = ssl.MemoryBIO(), ssl.MemoryBIO()
     asking = client.wrap_bio(back, there, server_hostname=host)
     asked = server.wrap_bio(there, back, server_side=True)

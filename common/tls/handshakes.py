@@ -1,9 +1,9 @@
 """Accepted connections, until their TLS handshake is complete.
 
-Strangers' resources are bounded: at most `under_way_max` are under way on a port, and the oldest
-one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection without TLS is
-recognised by the first byte. A handshake takes as long as many messages: one begins in each turn of
-the event loop, so that a hundred that come together do not keep a leader from being heard.
+Unauthenticated peers get bounded resources: at most `under_way_max` handshakes are in progress on a
+port, and the oldest one makes room for the next; none takes longer than `HANDSHAKE_S`. A connection
+without TLS is recognised by the first byte. A handshake costs as much as many messages, so only one
+starts per event loop iteration: a burst of a hundred must not delay the leader's heartbeats.
 """
 
 from __future__ import annotations
@@ -19,18 +19,18 @@ from typing import Final, TypeAlias, cast
 from .protocol import TlsProtocol
 
 BACKLOG: Final = 1024
-"""Connections that the system keeps until they are accepted."""
+"""Size of the kernel's queue of connections that wait to be accepted."""
 ACCEPTED_MAX: Final = 16
 """Connections accepted at a time. Out of descriptors, asyncio fails and sets a timer for each."""
 HANDSHAKE_S: Final = 10.0
 CLOSING_S: Final = 5.0
 """Time that the other end has to confirm a TLS shutdown."""
 _HANDSHAKE_RECORD: Final = 22
-"""The first byte of a connection that speaks TLS."""
+"""The first byte of a TLS connection."""
 _SOCKET_BYTES: Final = 256 * 1024
 
 SpeaksClear: TypeAlias = Callable[[asyncio.Transport, bytes], None]
-"""Takes over a connection that speaks no TLS, with its first bytes."""
+"""A callback that takes over a plaintext connection, with its first bytes."""
 
 
 async def listen(
@@ -38,8 +38,8 @@ async def listen(
 ) -> asyncio.Server:
     """Listen, with `accept` as the protocol factory. Raises OSError.
 
-    asyncio has one number for how many connections the system keeps and how many it accepts at a
-    time; a flood needs two.
+    asyncio uses one number for both the listen backlog and the connections accepted at a time;
+    under a flood these must differ.
     """
     loop = asyncio.get_running_loop()
     server = await loop.create_server(accept, host, port, backlog=ACCEPTED_MAX)
@@ -50,10 +50,10 @@ async def listen(
 
 
 async def stop_listening(server: asyncio.Server) -> None:
-    """Accept no more connections; the protocols of those accepted have theirs on return.
+    """Stop accepting; on return, every accepted connection has been passed to its protocol.
 
-    asyncio before Python 3.12 forgets to close a connection if it finds the server closed when it
-    comes to make it.
+    asyncio before Python 3.12 leaks an accepted connection if the server is closed before its
+    transport is created.
     """
     for listening in server.sockets:
         asyncio.get_running_loop().remove_reader(listening.fileno())
@@ -63,7 +63,7 @@ async def stop_listening(server: asyncio.Server) -> None:
 
 
 class Handshakes:
-    """The handshakes under way on one port."""
+    """The handshakes in progress on one port."""
 
     def __init__(
         self, context: Callable[[], ssl.SSLContext], speaks_clear: SpeaksClear, under_way_max: int
@@ -146,14 +146,15 @@ class Knocking(asyncio.Protocol):
         wrapped.buffer_updated(len(data))
 
     def _shaken(self, done: asyncio.Future[None]) -> None:
-        done.exception()  # strangers fail as they like; it is nobody's error
+        done.exception()  # a peer's failed handshake is not our error
         self._handshakes.end(self._transport)
 
 
 class _Wrapped(TlsProtocol):
-    """A server's TLS protocol that shares one receive buffer with all of its port.
+    """A server's TLS protocol that shares one receive buffer with all others on its port.
 
-    Received bytes are deciphered at once, and asyncio's 256 KiB each are too much for thousands.
+    Received bytes are decrypted at once, and asyncio's 256 KiB per connection is too much for
+    thousands of connections.
     """
 
     def __init__(

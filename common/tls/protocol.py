@@ -1,4 +1,4 @@
-"""TLS for a connection: asyncio's protocol, with a short way for small messages."""
+"""TLS for a connection: asyncio's protocol, with a fast path for small messages."""
 
 from __future__ import annotations
 
@@ -72,7 +72,7 @@ class TlsProtocol(SSLProtocol):
 
     def eof_received(self) -> Any:
         keeps_open = cast("bool | None", super().eof_received())
-        if keeps_open:  # until everything is read; asyncio would wait for that for ever
+        if keeps_open:  # until everything is read; asyncio would wait for that forever
             self._loop.call_later(UNREAD_S, self._transport.abort)
         return keeps_open
 
