@@ -1,1 +1,1 @@
-"""Many nodes, one log: Raft, and the state machine that it replicates."""
+"""The replication layer: Raft, and the state machine that it replicates."""

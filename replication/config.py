@@ -19,7 +19,7 @@ Port: TypeAlias = Annotated[int, Meta(ge=0, le=65_535)]
 
 @dataclass(slots=True)
 class Timing:
-    """Raft's periods in seconds. The defaults suit small machines that do other work too.
+    """Raft's timing in seconds. The defaults suit small, shared machines.
 
     An election timeout should be ten times a round trip plus an fsync (Raft, section 5.6).
     """
@@ -29,7 +29,7 @@ class Timing:
     election_timeout_s_min: float = 0.5
     election_timeout_s_max: float = 1.0
     check_quorum_s: float = 1.0
-    """Time without an answer from a majority after which a leader steps down."""
+    """Time without a response from a majority after which a leader steps down."""
 
     def __post_init__(self) -> None:
         if not 0 < 3 * self.append_period_s < self.election_timeout_s_min:
@@ -42,28 +42,28 @@ class Timing:
 
 @dataclass(slots=True)
 class Limits:
-    """Bounds of every queue and buffer, in bytes unless said otherwise."""
+    """Size limits of all queues and buffers, in bytes unless stated otherwise."""
 
     entry_bytes: int = 1 * MiB
     """Size up to which waiting appends are batched into one Raft entry."""
     uncommitted_bytes: int = 64 * MiB
-    """Appends that wait for their majority; above it new ones are throttled."""
+    """Size of the appends waiting to commit above which new ones are throttled."""
     unwritten_bytes: int = 32 * MiB
-    """Applied batches that wait for the streams' files; above it apply pauses."""
+    """Size of the applied batches not yet in stream files above which apply pauses."""
     cache_bytes: int = 16 * MiB
     """Batches of all streams kept in memory for readers: the newest, and those read last."""
     wal_segment_bytes: int = 64 * MiB
     wal_cache_bytes: int = 4 * MiB
     wal_retain_bytes: int = 128 * MiB
-    """Log kept for followers that were away; one that needs more gets a snapshot."""
+    """Log retained for lagging followers; one that needs more gets a snapshot."""
     wal_retain_s: float = 43_200.0
-    """Age at which the log moves on to a new file; trimmed records leave it within thrice that."""
+    """Age at which the log rolls to a new file; trimmed records leave it within 3 × that."""
     catchup_bytes_per_s: int = 112 * MiB
-    """Pace at which a node fetches a snapshot, at most: the leader has other work."""
+    """Maximum rate at which a node fetches a snapshot, to limit the load on the leader."""
     log_catchup_bytes_per_s: int = 32 * MiB
-    """Pace at which a follower gains on the leader's log, at most, unless commits wait for it."""
+    """Maximum rate at which a follower gains on the leader's log, unless commits wait for it."""
     disk_reserve_bytes: int = 256 * MiB
-    """Room kept free on the disk: appends are refused before it is used up."""
+    """Space kept free on the disk: appends are refused before it is used up."""
     checkpoint_bytes: int = 64 * MiB
     """Bytes applied after which a checkpoint is taken; bounds the replay after a crash."""
     checkpoint_s: float = 60.0
@@ -71,19 +71,19 @@ class Limits:
     checkpoint_after_trim_s: float = 5.0
     """Time from a trim to a checkpoint: only then can the trimmed files be removed."""
     clock_offset_max_s: float = 10.0
-    """Skew beyond which a leader stamps by the majority's clock, and removes nothing by age."""
+    """Skew beyond which a leader uses the majority's clock and suspends retention by age."""
     retention_period_s: float = 5.0
-    """Period at which the leader looks for records that retention lets go."""
+    """Interval at which the leader looks for records that have passed their retention."""
     scrub_bytes_per_s: int = 4 * MiB
-    """Pace at which all segments are read in the background, to find damage; 0 is never."""
+    """Rate at which all segments are read in the background to find damage; 0 disables it."""
     scrub_pause_s: float = 86_400.0
     """Time between two rounds of the scrub."""
     compaction_period_s: float = 5.0
     """Period at which the leader looks for streams to compact."""
     compaction_bytes_per_s: int = 8 * MiB
-    """Pace at which segments are read to be compacted."""
+    """Rate at which segments are read to be compacted."""
     compaction_keys_max: int = 500_000
-    """Keys told apart in one pass, 100 MB of the leader's memory at most; more take more passes."""
+    """Distinct keys per pass (at most 100 MB on the leader); more keys take more passes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,9 +99,9 @@ class ReplicaConfig:
     joins: bool = False
     """True if this node waits to be added to a cluster, and never bootstraps one."""
     http_url: str | None = None
-    """Base URL told to the other nodes, so that they can forward to this one."""
+    """Base URL advertised to the other nodes, so that they can forward requests to this one."""
     certificates: Certificates | None = None
-    """Certificates with which nodes speak TLS and prove who they are; None for plain TCP."""
+    """Certificates for TLS and authentication between nodes; None for plain TCP."""
     timing: Timing = field(default_factory=Timing)
     limits: Limits = field(default_factory=Limits)
     index_folder: str | None = None

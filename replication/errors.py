@@ -3,15 +3,15 @@
     ReplicationError
     ├── Refused                  certainly not written, now or later
     │   ├── NotLeader            ask the leader it names
-    │   ├── NoLeader             nobody leads at the moment
+    │   ├── NoLeader             there is no leader at the moment
     │   ├── NotReady             this node has not caught up since it started
-    │   │   └── Unreadable       the records' bytes are damaged, and no other node helped so far
-    │   ├── NotCaughtUp          the Raft index asked for is not applied here yet
+    │   │   └── Unreadable       the records' bytes are damaged, and not repaired yet
+    │   ├── NotCaughtUp          the requested Raft index is not applied here yet
     │   ├── TooStale             the leader was last heard too long ago
     │   ├── ShuttingDown         this node is stopping
-    │   ├── Throttled            too much is waiting already
-    │   ├── DiskFull             too little room on the disks
-    │   ├── MembershipConflict   another change of members is under way, or this one cannot be
+    │   ├── Throttled            too many requests are waiting
+    │   ├── DiskFull             not enough disk space
+    │   ├── MembershipConflict   another membership change is in progress, or this one is invalid
     │   ├── UnknownMember        no node of that id is a member
     │   ├── UnknownStream        ┐
     │   ├── StreamReplaced       │
@@ -29,7 +29,7 @@
     │   ├── LeaseLost            │
     │   ├── StaleMember          │
     │   ├── IdempotencyConflict  │ decided in apply or by a read:
-    │   ├── UnknownIdempotencyKey│ every replica answers alike
+    │   ├── UnknownIdempotencyKey│ the same on every replica
     │   ├── OutOfOrderSequence   │
     │   ├── ProducerFenced       │
     │   ├── ProducerExpired      │
@@ -40,8 +40,8 @@
     │   └── BeyondHighWatermark  ┘
     └── OutcomeUnknown           maybe written
 
-`code` is the stable code of the HTTP API, `facts` what belongs to the case (its keys become fields
-of the answer).
+`code` is the stable code of the HTTP API, `facts` the details of the error (its keys become fields
+of the response).
 """
 
 from __future__ import annotations
@@ -69,14 +69,14 @@ class Refused(ReplicationError):
 
 
 class OutcomeUnknown(ReplicationError):
-    """The proposal may be committed or not; only its idempotency key or sequence can tell."""
+    """The proposal may or may not commit; only its idempotency key or sequence can tell."""
 
     code = "outcome_unknown"
     retriable = True
 
 
 class NotLeader(Refused):
-    """This node does not lead; `leader` is the id of the node that does."""
+    """This node is not the leader; `leader` is the leader's id."""
 
     code = "no_leader"
     retriable = True
@@ -97,11 +97,11 @@ class NotReady(Refused):
 
 
 class Unreadable(NotReady):
-    """Records are damaged here, and no peer had a good copy yet; `detail` tells of each copy."""
+    """Records are damaged here, and no peer had a good copy yet; `detail` lists each copy."""
 
 
 class NotCaughtUp(Refused):
-    """The Raft index asked for was not applied here within the time given."""
+    """The requested Raft index was not applied here before the timeout."""
 
     code = "not_caught_up"
     retriable = True
@@ -125,14 +125,14 @@ class Throttled(Refused):
 
 
 class DiskFull(Refused):
-    """Too little room on a majority, or on the leader; clears by itself. `free_bytes` says more."""
+    """Low disk space on a majority or the leader; clears once space is freed. See `free_bytes`."""
 
     code = "disk_full"
     retriable = True
 
 
 class MembershipConflict(Refused):
-    """A change of members cannot be made, or not now: `detail` says what is in the way."""
+    """A membership change is invalid, or not possible now; `detail` gives the reason."""
 
     code = "membership_conflict"
 
@@ -206,7 +206,7 @@ class TooManyIndexes(Refused):
 
 
 class LimitReached(Refused):
-    """A limit is reached: `limit` names it, `limit_count` is its size, `detail` says what helps."""
+    """A limit is reached: `limit` names it, `limit_count` is its size, `detail` the remedy."""
 
     code = "limit_reached"
 
@@ -232,7 +232,7 @@ class InvalidRequest(Refused):
 
 
 class StreamImmutable(Refused):
-    """The stream is immutable: its records and retention settings stay as they are, for ever."""
+    """The stream is immutable: its records and retention settings can never be changed."""
 
     code = "forbidden"
 
@@ -244,7 +244,7 @@ class ConditionFailed(Refused):
 
 
 class LeaseLost(Refused):
-    """The lease is another member's, or was since; see `member` and `expires_in_ms`."""
+    """Another member holds the lease, or has held it since; see `member` and `expires_in_ms`."""
 
     code = "lease_lost"
 
@@ -280,8 +280,8 @@ class ProducerExpired(Refused):
 
 
 class TransactionEnded(Refused):
-    """The producer's transaction cannot go on: it was ended, its records are lost, or a part was
-    refused with Kafka's code `error`. `state` is the one it is in.
+    """The producer's transaction cannot continue: it has ended, its records are lost, or a write
+    was refused with Kafka's code `error`. `state` is its current state.
     """
 
     code = "condition_failed"
@@ -304,8 +304,8 @@ class BeyondHighWatermark(Refused):
 
 
 class BadEntry(StorageError):
-    """An entry holds what this version does not understand.
+    """An entry contains data that this version does not understand.
 
-    Its checksum is right, so a newer version wrote it, or a bug. The node stops: to pass over it
-    would lead to another state than the other replicas'.
+    Its checksum is valid, so a newer version or a bug wrote it. The node stops: skipping it would
+    make its state diverge from the other replicas'.
     """

@@ -1,9 +1,9 @@
 """Feature levels: the commands and rules that all members of a cluster understand.
 
 Every node applies the same log to the same state, so nothing may change in how a command is
-applied, and no new command may be proposed, while a member runs an older build. The log itself says
-from which entry on the cluster is at a level (`RaiseLevel`); the leader raises it by itself, once
-every member has introduced itself as one that knows it.
+applied, and no new command may be proposed, while a member runs an older build. The log records the
+entry at which each level takes effect (`RaiseLevel`); the leader raises the level automatically
+once every member has announced that it supports it.
 
 Each feature has a constant with its level. Compare with that, never with a number.
 """
@@ -17,9 +17,9 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 FIRST_LEVEL: Final = 1
-"""The level of clusters and nodes that name none."""
+"""The level of clusters and nodes that do not state one."""
 NEWEST_LEVEL: Final = 6
-"""The newest level that this build knows."""
+"""The newest level that this build supports."""
 Level: TypeAlias = Annotated[int, Meta(ge=FIRST_LEVEL, le=NEWEST_LEVEL)]
 """A cluster's level in an entry or a checkpoint: an older build does not decode a newer one."""
 
@@ -52,9 +52,9 @@ INDEX_REPLACEMENT: Final = 6
 QUERIES: Final = 6
 """Queries, and secondary indexes on arrays."""
 JOB_SUSPECTS: Final = 6
-"""Workers say which jobs they begin, so that a crash counts against those alone."""
+"""Workers report which jobs they start, so that a crash counts only against those."""
 HIGHER_LIMITS: Final = 6
-"""More open jobs and tokens; limits of positions by stream, and of producers' streams in all."""
+"""More open jobs and tokens; limits on positions per stream and on producer-stream pairs."""
 LARGE_RECORDS: Final = 6
 """A record may have 16 MiB."""
 STREAM_EPOCHS: Final = 6
@@ -76,7 +76,7 @@ FENCING: Final = 6
 
 @cache
 def build_version() -> str:
-    """Return this build's version, for people to read; nodes go by feature levels alone."""
+    """Return this build's version for display; compatibility depends only on feature levels."""
     try:
         return version("cute-logger-cluster")
     except PackageNotFoundError:
@@ -84,7 +84,7 @@ def build_version() -> str:
 
 
 def version_told(version: str | None, level: int) -> str:
-    """Return a peer's true version: 0.1.0 names none, and 0.2.0 calls itself 0.1.0."""
+    """Return a peer's actual version: 0.1.0 reports none, and 0.2.0 reports itself as 0.1.0."""
     if version not in (None, "0.1.0"):
         return version
     return "0.1.0" if level == FIRST_LEVEL else "0.2.0"

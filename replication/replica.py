@@ -1,9 +1,9 @@
-"""One node's replica: its life, and the parts that a front end calls.
+"""One node's replica: its lifecycle, and the APIs that a front end calls.
 
     replica.writes    append, create a stream, …: on the leader (`NotLeader` says who that is)
     replica.reads     a committed prefix of every stream, on any node
-    replica.producers appends that happen once, and their transactions
-    replica.held      the parts of Kafka's open transactions
+    replica.producers idempotent appends, and their transactions
+    replica.held      the writes of Kafka's open transactions
     replica.groups    consumers' offsets, leases, transactions
     replica.rosters   the members of Kafka's groups
     replica.jobs      records that a group's workers share
@@ -51,12 +51,17 @@ from .transport.peers import Peers
 
 
 class Replica:
-    """A running replica. `Replica.start` makes one; `stop` hands leadership over and flushes."""
+    """A running replica, created by `Replica.start`; `stop` transfers leadership and flushes.
+
+    Owns the data folder, the peer connections, the engine and the API objects. The engine is
+    replaced when a snapshot is installed or damage is found; the API objects and connections
+    outlive it and are attached to the new one.
+    """
 
     def __init__(self, config: ReplicaConfig, files: FileSystem) -> None:
         self.id = config.id
         self.failed: asyncio.Future[BaseException] = asyncio.get_running_loop().create_future()
-        """Future that resolves when the node must exit at once, without another message."""
+        """Future that resolves when the node must exit at once, sending no further message."""
         self._config = config
         self._is_real = files is OS_FILES
         """False in a simulation, which must not depend on the real process."""
@@ -85,7 +90,7 @@ class Replica:
 
     @classmethod
     async def start(cls, config: ReplicaConfig, *, files: FileSystem = OS_FILES) -> Replica:
-        """Recover, listen and take part. Raises StorageError or OSError."""
+        """Recover, listen and join the cluster. Raises StorageError or OSError."""
         replica = cls(config, files)
         await replica._open()
         try:
@@ -110,7 +115,7 @@ class Replica:
             asyncio.get_running_loop().call_later(LOOK_S, self._look)
 
     async def _open(self) -> None:
-        """Recover from the data folder and put everything together around it."""
+        """Recover from the data folder, build the engine, and attach the APIs to it."""
         loop = asyncio.get_running_loop()
         recovered = await loop.run_in_executor(None, recover, self._config, self._disk)
         self._runtime = AsyncioRuntime()
@@ -151,7 +156,7 @@ class Replica:
         self._reopening = asyncio.get_running_loop().create_task(self._reopen())
 
     async def _reopen(self) -> None:
-        """Recover in place, as after a restart, when a snapshot was fetched or damage was met."""
+        """Recover in place, as after a restart, when a snapshot was fetched or damage found."""
         async with self._opening:
             if self._is_stopping:
                 return
@@ -171,7 +176,10 @@ class Replica:
         self._engine.retune()
 
     async def stop(self) -> None:
-        """Hand over, take a checkpoint, close. Waiting requests end refused or unknown."""
+        """Transfer leadership, take a checkpoint and close.
+
+        Waiting requests are refused or end with an unknown outcome.
+        """
         self._is_stopping = True
         self.writes.close()
         async with self._opening:
@@ -185,7 +193,7 @@ class Replica:
             await self._close()
 
     async def _close(self) -> None:
-        """Wait for the jobs under way and give up the data folder."""
+        """Wait for the running jobs and release the data folder."""
         loop = asyncio.get_running_loop()
         await loop.run_in_executor(None, self._runtime.close)
         await loop.run_in_executor(None, self._engine.recovered.close)

@@ -1,1 +1,1 @@
-"""The calls that a front end makes on a replica, a file for each subject."""
+"""The API that a front end calls on a replica, one module per subject."""

@@ -1,6 +1,6 @@
-"""Alarms in the node's log: when a trouble begins, once a minute while it lasts, and at its end.
+"""Alarms in the node's log: when a problem begins, once a minute while it lasts, and when it ends.
 
-Each line has the reason, the address, and the runbook that repairs it.
+Each line has the reason, the address, and the runbook for the problem.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ logger = logging.getLogger("cute_logger.replication.calls.alarms")  # the releas
 
 LOOK_S = 1.0
 PATIENCE_S = 2.0
-"""Time that a trouble has to last: an election, a planned transfer or a start is over sooner."""
+"""Time a problem must last to be logged; an election, a transfer or a start takes less."""
 REMIND_S = 60.0
 CLOCK_OFF_MS = 1_000
 
@@ -44,7 +44,7 @@ class Alarms:
         self._lasting: dict[tuple[str, str | None], Lasting] = {}
 
     def look(self, status: ClusterStatus, no_room: NoRoom | None = None) -> None:
-        """Log the troubles that are due and those that have ended; called every `LOOK_S`."""
+        """Log the alarms that are due and those that have ended; called every `LOOK_S`."""
         now = clock.now()
         present = [*troubles(status), *_room_troubles(status.node, no_room)]
         found = {(trouble.event, trouble.node): trouble for trouble in present}
@@ -68,7 +68,7 @@ class Alarms:
 
 
 def troubles(status: ClusterStatus) -> Iterator[Trouble]:
-    """Yield everything that is wrong at this moment."""
+    """Yield all current problems."""
     if status.fenced_by is not None:
         yield Trouble("this node is fenced", "two-clusters", {"replaced_by": status.fenced_by})
         return

@@ -1,8 +1,9 @@
 """The source of a backup: this node's checkpoint at one Raft index, and the segments it names.
 
-Nothing is pinned for a backup. A segment that goes meanwhile is answered with None: the backup then
-begins again with a newer checkpoint, and has the other segments already. A finished backup is noted
-in the stream `_backups`, so that every node can say how old the newest one is.
+Nothing is pinned for a backup. Reading a segment that has since been removed returns None: the
+backup then restarts with a newer checkpoint and keeps the segments it already has. A finished
+backup is recorded in the stream `_backups`, so that every node can report the age of the newest
+one.
 """
 
 from __future__ import annotations

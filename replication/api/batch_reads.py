@@ -25,6 +25,12 @@ REPAIR_S = 3.0
 
 
 class BatchReads:
+    """Reads batches from the cache, or from stream files on the streams' worker thread.
+
+    Base class of `Reads` and `Backups`; owns no data. A damaged batch is never returned: the read
+    waits up to `REPAIR_S` for a repair from another node, then raises Unreadable.
+    """
+
     def __init__(self) -> None:
         self._engine: Engine
         self._machine: StateMachine
@@ -54,7 +60,7 @@ class BatchReads:
         return found
 
     async def _some(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Return what `batches` does, but only up to where a link begins or ends."""
+        """Like `batches`, but stop where a reference to a staged segment begins or ends."""
         if offset >= stream.next_offset:
             return []
         recent = self._machine.recent.read(stream.id, offset, bytes_max)
@@ -72,7 +78,7 @@ class BatchReads:
             self._machine.recent.keep(stream.id, found, swaps)
 
     async def from_files(self, stream: Stream, offset: int, job: Callable[[], T]) -> T:
-        """Run the read `job`, and again after each repair. Raises OffsetTrimmed, Unreadable."""
+        """Run the read `job`, retrying after each repair. Raises OffsetTrimmed, Unreadable."""
         deadline = asyncio.get_running_loop().time() + REPAIR_S
         if self._machine.backlog.has_unwritten_link:
             self._engine.background.persistence.write_now()  # ahead of the read, on its thread
@@ -89,7 +95,7 @@ class BatchReads:
 
     def _unreadable(self, stream: Stream, offset: int, damage: DamagedBatch) -> Unreadable:
         copies = self._engine.background.repairs.copies(damage.side or stream.id, damage.offset)
-        offset = offset if damage.side else damage.offset  # a side has offsets of its own
+        offset = offset if damage.side else damage.offset  # staging streams have own offsets
         found = ", ".join(f"{node} ({what})" for node, what in copies.items())
         return Unreadable(
             f"the records of {stream.name} at offset {offset} are damaged on this node;"
@@ -126,7 +132,7 @@ class BatchReads:
         return await result
 
     async def run_together(self, job: Callable[[], T]) -> T:
-        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+        """Like `run`, but batch a short `job` with others submitted at the same time."""
         return await self._together.run(job)
 
     @property
@@ -135,7 +141,7 @@ class BatchReads:
         return self._machine.recent.swaps
 
     def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Return what `batches` does, if it is in memory; else nothing."""
+        """Like `batches`, but from memory only; empty on a cache miss."""
         return self._machine.recent.read(stream.id, offset, bytes_max) or []
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
@@ -152,6 +158,6 @@ def check_offset(stream: Stream, offset: int) -> None:
 
 
 def resolve(waiter: asyncio.Future[Any], result: Any = None) -> None:
-    """Give `waiter` its result, unless it has one or was cancelled."""
+    """Set the result of `waiter`, unless it is already done or cancelled."""
     if not waiter.done():
         waiter.set_result(result)

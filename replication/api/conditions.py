@@ -42,7 +42,7 @@ _QUICK_CHECKS: Final = 32
 """Conditions that need no search between two yields to the event loop."""
 _SHARED_BYTES: Final = range(4 << 10, 8 << 20)
 _SHARED_BATCHES_MAX: Final = 1024
-"""Stored size and batches of a stream's unindexed end that guards match together."""
+"""Stored size and batch count of an unindexed tail that guards match together."""
 
 
 async def guard_of(
@@ -55,8 +55,8 @@ async def guard_of(
 ) -> Guard:
     """Check the conditions against the applied records, and return a guard for the later ones.
 
-    Raises ConditionFailed, UnknownStream, and what a search raises: final unless the command is a
-    repeat.
+    Raises ConditionFailed, UnknownStream, and the errors of a search; these are final unless the
+    command is a duplicate.
     """
     watches: dict[str, Watch] = {}
     try:
@@ -89,7 +89,7 @@ def guard_at_once(
     *,
     knows_all: Callable[[], bool],
 ) -> Guard | None:
-    """Return what `guard_of` does; None where that may have to wait, or refuse."""
+    """Like `guard_of`, but return None if the check might have to wait or refuse."""
     watches: dict[str, Watch] = {}
     try:
         for watch, query, excluded in _watched(machine, searches, conditions, watches):
@@ -99,7 +99,7 @@ def guard_at_once(
                 or searches.skip_on_loop(watch.stream, query, applied) < applied.stop
             ):
                 return None
-    except Exception:  # `guard_of` meets it again, and reports it
+    except Exception:  # `guard_of` hits the same error and reports it
         return None
     return Guard(command, [*watches.values()], machine, knows_all=knows_all)
 
@@ -217,10 +217,10 @@ def _unreached(stream: Stream, condition: NoRecord, part_index: int | None) -> R
 
 
 class Confirmed:
-    """A refusal without an entry, given once a majority has confirmed that this node leads.
+    """A refusal that needs no log entry, returned once a majority has confirmed this leader.
 
-    A leader that was deposed and does not know it would refuse by an old state. So would one that
-    has not applied everything that is committed.
+    Otherwise a deposed leader that has not noticed yet would refuse based on stale state, as would
+    a leader that has not applied all committed entries.
     """
 
     def __init__(
@@ -240,7 +240,7 @@ class Confirmed:
         self._engine.pump()
 
     def judge(self) -> Refused | Verdict:
-        """Return the fate of a command that repeats nothing."""
+        """Return the verdict on a command that is not a duplicate."""
         if self._is_confirmed is None or self._engine.machine.applied_index < self._index:
             return Verdict.WAIT
         refusal = self._refusal() if self._is_confirmed else None
@@ -248,14 +248,14 @@ class Confirmed:
 
 
 def passed_offset(machine: StateMachine, command: Command) -> Refused | None:
-    """Return the refusal that apply would give, if it is for an offset that has been passed."""
+    """Return the refusal that apply would give, if the stream is already past `if_offset`."""
     refusal: Refused | None = None
     if isinstance(command, AppendBatch) and _is_passed(machine, command):
         stream = machine.streams[command.stream]
         refusal = stream.refusal_of(command, stream.next_offset)
     elif isinstance(command, Transact) and any(_is_passed(machine, a) for a in command.appends):
         refusal = machine.refusal_of_transaction(command, machine.applied_term)
-        # An earlier part may rely on a command that is still under way.
+        # An earlier part may depend on a command that is still in flight.
         at = refusal.facts.get("part_index") if refusal is not None else None
         if not isinstance(at, int) or not _is_passed(machine, command.appends[at]):
             return None
@@ -271,7 +271,7 @@ def _is_passed(machine: StateMachine, append: AppendBatch) -> bool:
 
 
 def check_query_level(machine: StateMachine) -> None:
-    """Raise NotReady until all members know queries and indexes on arrays (feature level 6)."""
+    """Raise NotReady until all members support queries and indexes on arrays (feature level 6)."""
     if machine.feature_level < levels.QUERIES:
         raise NotReady(
             "a cluster member runs an older build that does not support queries or indexes"

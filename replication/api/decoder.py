@@ -1,7 +1,7 @@
-"""Decoding of records for reads, without holding the event loop.
+"""Decoding of records for reads, without blocking the event loop.
 
 Work is estimated as a *weight*: decompressed bytes, multiplied for the formats that are parsed in
-Python. Stored sizes say nothing: 600 bytes of zstd can hold 16 MiB, or millions of headers.
+Python. Stored sizes are no guide: 600 bytes of zstd can hold 16 MiB, or millions of headers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _LIST_WEIGHT: Final = 4
 """Weight of a byte of HEADER_LIST."""
 _JOB_WEIGHT: Final = KiB // 4
 _THREADS_MAX: Final = 2
-"""Heavy jobs at a time. Decoded records can take fifty times their bytes."""
+"""Maximum concurrent heavy jobs. Decoded records can take fifty times their size."""
 
 
 class Decoder:
@@ -55,7 +55,7 @@ class Decoder:
         return job()
 
     async def pace(self, weight: int) -> None:
-        """Count work that is about to run on the event loop; yield first if much came before it."""
+        """Account for work about to run on the event loop; yield first if the budget is spent."""
         self._inline_weight += weight + _JOB_WEIGHT
         if self._inline_weight > INLINE_WEIGHT:
             self._inline_weight = weight

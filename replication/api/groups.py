@@ -49,11 +49,14 @@ from .reads import Reads
 from .writes import Writes, batch_of, check_kafka_level
 
 AT_A_TIME = 2_000
-"""Positions handled between two turns of the event loop."""
+"""Positions processed between two yields to the event loop."""
 
 
 class Groups:
-    """Offsets, leases and transactions. The writes among them also raise the errors of `Writes`."""
+    """Offsets, leases and transactions. The writes also raise the errors of `Writes`.
+
+    Holds no state: reads use the applied state on any node, and writes are commands on the leader.
+    """
 
     def __init__(self, writes: Writes, reads: Reads) -> None:
         self._writes = writes
@@ -72,7 +75,7 @@ class Groups:
         return self._machine.groups.names()
 
     async def all(self) -> AsyncIterator[list[GroupInfo]]:
-        """Yield all groups by name, in parts so as not to hold up the loop. Raises NotReady."""
+        """Yield all groups by name, in chunks so as not to block the loop. Raises NotReady."""
         self._reads.check_synced()
         found: dict[str, list[tuple[str, Position]]] = {}
         rows = rows_of(self._machine.groups.position_table.dump())
@@ -122,11 +125,11 @@ class Groups:
     async def commit_offset(
         self, commit: OffsetCommit, committer: Committer | None = None, *, timeout_s: float
     ) -> CommitReceipt:
-        """Commit a group's offset; the same commit twice is as good as once.
+        """Commit a group's offset; idempotent.
 
-        Raises UnknownStream, LeaseLost, ConditionFailed (back, under a lease),
+        Raises UnknownStream, LeaseLost, ConditionFailed (moving backward under a lease),
         BeyondHighWatermark, StreamReplaced (also for a leader epoch of other records);
-        StaleMember for a `committer`, which counts from feature level 6 on.
+        StaleMember for a `committer`, which is checked from feature level 6 on.
         """
         command = replace(self.command_of(commit), committer=committer)
         return self._with_lag(cast("CommitReceipt", await self._writes.call(command, timeout_s)))
@@ -166,10 +169,11 @@ class Groups:
         await self._writes.call(ForgetOffset(group, stream, self._writes.wall_ms()), timeout_s)
 
     async def transact(self, transaction: Transaction, *, timeout_s: float) -> TransactionReceipt:
-        """Carry out all parts or none; a refusal's `part` and `part_index` name the culprit.
+        """Apply all parts or none; a refusal's `part` and `part_index` identify the failing one.
 
         Raises what `append` and `commit_offset` raise; IdempotencyConflict for a batch whose
-        producer sequence was appended before; LeaseLost for a job that is done, or another's.
+        producer sequence was appended before; LeaseLost for a job that is done, or leased to
+        another worker.
         """
         if transaction.jobs:
             check_jobs_level(self._machine)
@@ -205,7 +209,7 @@ class Groups:
         return receipt
 
     def command_of(self, commit: OffsetCommit) -> CommitOffset:
-        """Build the command; below feature level 2, raise StreamReplaced in apply's place."""
+        """Build the command; below feature level 2, raise StreamReplaced here, not in apply."""
         if is_order(commit.stream):
             check_order_level(self._machine)
         stream_id = None
@@ -235,7 +239,7 @@ class Groups:
 
 
 def check_jobs_level(machine: StateMachine) -> None:
-    """Raise NotReady until all members know jobs (feature level 4)."""
+    """Raise NotReady until all members support jobs (feature level 4)."""
     if machine.feature_level < levels.JOBS:
         raise NotReady("a cluster member runs an older build that does not support workers")
 
@@ -243,8 +247,8 @@ def check_jobs_level(machine: StateMachine) -> None:
 def transaction_digest(
     appends: list[AppendBatch], commits: list[CommitOffset], jobs: Sequence[DoneJobs] = ()
 ) -> bytes:
-    """Return the digest that tells a repeat from another transaction under the same key."""
-    # Leases and conditions are left out: a repeat after a restart has a newer lease.
+    """Return the digest that distinguishes a retry from another transaction with the same key."""
+    # Leases and conditions are left out: a retry after a restart has a newer lease.
     parts: list[object] = [
         [(append.stream, append.digest) for append in appends],
         [(commit.group, commit.stream, commit.offset) for commit in commits],

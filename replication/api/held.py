@@ -1,4 +1,4 @@
-"""Transactions of Kafka's producers whose parts the replicated state holds (feature level 6)."""
+"""Kafka transactions whose uncommitted writes are in the replicated state (feature level 6)."""
 
 from __future__ import annotations
 
@@ -23,8 +23,10 @@ _DETAIL_CHARS_MAX = 500
 
 
 class HeldTransactions:
-    """The leader's calls. The writes among them raise the errors of `Producers`; parts also
-    ProducerExpired if their transaction is lost, and TransactionEnded if it has failed.
+    """The leader's API for open Kafka transactions; their state is in the state machine.
+
+    Writes raise the errors of `Producers`. Adding to a transaction also raises ProducerExpired if
+    it is lost, and TransactionEnded if it has failed.
     """
 
     def __init__(self, writes: Writes, groups: Groups) -> None:
@@ -39,11 +41,11 @@ class HeldTransactions:
 
     @property
     def are_kept(self) -> bool:
-        """True once all members of the cluster know these commands."""
+        """True once all members of the cluster support these commands."""
         return self._machine.feature_level >= levels.KAFKA_TRANSACTIONS
 
     def is_lost(self, producer: tuple[int, int]) -> bool:
-        """Return whether the producer has to abort, because its transaction's parts are gone."""
+        """Return whether the producer has to abort, because its transaction's writes are lost."""
         return self._machine.held.is_lost(producer)
 
     def failure(self, producer: tuple[int, int]) -> tuple[int, str] | None:
@@ -56,7 +58,10 @@ class HeldTransactions:
         return not isinstance(self._machine.producers.transaction(producer), Refused)
 
     def had_parts(self, producer: tuple[int, int]) -> bool | None:
-        """Return whether a known producer sent a part since its last end; None after a restore."""
+        """Return whether a known producer wrote since its last commit or abort.
+
+        Returns None after a restore.
+        """
         return self._machine.producers[producer[0]].has_parts
 
     def offsets(self) -> set[tuple[str, str]]:
@@ -64,13 +69,13 @@ class HeldTransactions:
         return self._machine.held.offsets()
 
     async def begin(self, producer: tuple[int, int], *, timeout_s: float) -> None:
-        """Open a transaction without parts, unless one is open."""
+        """Open an empty transaction, unless one is open."""
         await self.hold_offsets(producer, [], None, timeout_s=timeout_s)
 
     async def hold(
         self, producer: tuple[int, int], sequence: int, append: Append, *, timeout_s: float
     ) -> None:
-        """Hold a batch; a repeat is no error. Raises an append's errors, and LimitReached."""
+        """Add a batch; a duplicate is not an error. Raises an append's errors, and LimitReached."""
         now_ms = self._writes.wall_ms()
         batch = batch_of(append, now_ms, None)
         if (refused := self._refusal_of_room(producer[0], batch)) is not None:
@@ -79,7 +84,7 @@ class HeldTransactions:
         await self._writes.call(command, timeout_s, body_bytes=len(append.body))
 
     def _refusal_of_room(self, producer_id: int, batch: AppendBatch) -> Refused | None:
-        """Judge a batch by the side streams. These differ between nodes, so apply cannot."""
+        """Check a batch against the staging streams. Apply cannot: they differ between nodes."""
         held, sides = self._machine.held, self._machine.sides
         if not held.goes_aside(producer_id, batch):
             return None
@@ -87,11 +92,12 @@ class HeldTransactions:
         if batch.stream not in own and len(sides) >= most:
             if len(own) >= most:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, LimitReached)
-            # If open transactions have them all, none may be able to end: the widest goes on.
+            # If open transactions hold them all, they could deadlock: the one with the most
+            # continues.
             widths = {number: len(each.asides) for number, each in held.by_producer.items()}
             if sum(widths.values()) < most or max(widths, key=widths.__getitem__) != producer_id:
                 return refusal("kafka_sides", NEWEST_LEVEL, {}, Throttled)
-        # Settling writes the bytes once more before their side goes.
+        # Copying into the partition writes the bytes again before the staging stream is removed.
         if sum(side.size_bytes for side in sides.values()) > self._background.room_bytes:
             detail = "not enough disk space to copy large transactions into their partitions"
             return DiskFull(detail, free_bytes=self._background.capacity.free_bytes)
@@ -105,7 +111,7 @@ class HeldTransactions:
         *,
         timeout_s: float,
     ) -> None:
-        """Hold all of the offsets or none. Raises StaleMember, LimitReached."""
+        """Add all of the offsets or none. Raises StaleMember, LimitReached."""
         parts = [replace(self._groups.command_of(each), committer=committer) for each in commits]
         size = sum(len(each.metadata) for each in commits)
         command = HoldOffsets(producer, parts, self._writes.wall_ms())
@@ -120,7 +126,7 @@ class HeldTransactions:
         is_final: bool,
         timeout_s: float,
     ) -> None:
-        """Note refused parts, with Kafka's error code and text; `is_final`: none comes again."""
+        """Record refused writes with Kafka's error code and text; `is_final`: none is retried."""
         error = error[0], error[1][:_DETAIL_CHARS_MAX]
         command = RefuseParts(producer, parts, error, is_final, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)
@@ -128,10 +134,10 @@ class HeldTransactions:
     async def end(
         self, producer: tuple[int, int], *, commits: bool, is_begun: bool, timeout_s: float
     ) -> None:
-        """Commit or abort; a repeat is no error. `is_begun`: it may be one without parts.
+        """Commit or abort; a duplicate is not an error. `is_begun`: the transaction may be empty.
 
-        Raises TransactionEnded if it ended the other way, is lost, or lacks a refused part; and the
-        refusals of `Groups.transact`, after which it is lost.
+        Raises TransactionEnded if it ended the other way, is lost, or is missing a refused write;
+        and the errors of `Groups.transact`, after which it is lost.
         """
         command = EndTransaction(producer, commits, is_begun, self._writes.wall_ms())
         await self._writes.call(command, timeout_s)

@@ -40,7 +40,7 @@ class SearchResult:
     term: int
     lag_ms: int
     types: dict[str, str]
-    """The type that each of `eq`, `ge` and `lt` was taken for."""
+    """The type that each of `eq`, `ge` and `lt` was interpreted as."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class KeyRead:
     """One page of a key's records."""
 
     result: ReadResult
-    """The stream as it was when the read began; none of its batches."""
+    """The stream's state when the read began, without batches."""
     records: list[StoredRecord]
     size: int
     """Bytes of the records' keys, values and headers."""
@@ -56,6 +56,12 @@ class KeyRead:
 
 
 class Indexes:
+    """The API for secondary indexes: definitions, searches and reads by key.
+
+    Holds no state. Definitions are replicated and changed on the leader; index contents are local
+    to each node, and searches run on any node over a committed prefix of the stream.
+    """
+
     def __init__(self, writes: Writes, reads: Reads) -> None:
         self._writes = writes
         self._reads = reads
@@ -80,8 +86,8 @@ class Indexes:
     ) -> tuple[IndexInfo, bool]:
         """Create a secondary index; return it, and True if there was none of that name.
 
-        One on something else is replaced only with `replaces`: conditions may rely on it. Raises
-        UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
+        An index with a different `on` is replaced only with `replaces`: conditions may rely on it.
+        Raises UnknownStream, TooManyIndexes, InvalidRequest and the errors of `Writes`.
         """
         found = self._engine.machine.streams.get(stream)
         known = found.indexes.get(name) if found is not None else None
@@ -130,7 +136,7 @@ class Indexes:
 
     @staticmethod
     def cursor_index(cursor: str) -> int:
-        """Return the Raft index that a node has to apply to go on at `cursor`. BadSearch."""
+        """Return the Raft index that a node must apply to resume at `cursor`. Raises BadSearch."""
         return unpack_cursor(cursor).applied_index
 
     async def search(
@@ -225,7 +231,7 @@ class Indexes:
     ) -> KeyRead | None:
         """Return a page of the key's records among `offsets`, by the stream's btree index on keys.
 
-        Returns None where an ordinary read does better, or would wait or be refused. Raises
+        Returns None if an ordinary read is more efficient, or would wait or be refused. Raises
         UnknownStream, StreamReplaced.
         """
         found = self._reads.find(stream.name, stream.id)
@@ -237,7 +243,7 @@ class Indexes:
         next_offset = await self._reads.searches.of_key(
             found, key, offsets, page, is_descending=is_descending
         )
-        # A search passes over what is trimmed while it waits, but a reader has to hear of it.
+        # A search skips records trimmed while it waits, but a reader must be notified of them.
         if next_offset is None or (offsets.start < found.log_start_offset and not is_descending):
             return None
         return KeyRead(result, page.records, page.size, next_offset)

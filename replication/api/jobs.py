@@ -1,8 +1,8 @@
-"""Jobs: records that a group hands out to many workers, shown on any node, given by the leader.
+"""Jobs: records that a group distributes to workers; listed on any node, assigned by the leader.
 
 Apply cannot read the stream's files, so the leader reads ahead: it offers the next records before a
-worker's command asks for some. The rest is decided in apply (`state/jobs/`). This module counts
-only commands under way; the next leader begins without these counts.
+worker's command requests them. The rest is decided in apply (`state/jobs/`). This module counts
+only commands in flight; the next leader starts without these counts.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ AHEAD_MAX = 5_000
 
 
 class _Dispatcher:
-    """The offers and workers' requests under way for one group and stream."""
+    """The offers and worker requests in flight for one group and stream."""
 
     def __init__(self) -> None:
         self.users = 0
@@ -57,10 +57,16 @@ class _Dispatcher:
         self.offered_to = 0
         """End offset of the last of these offers; 0 if there are none."""
         self.asked = 0
-        """Records that workers get as soon as their commands are applied, at most."""
+        """Upper bound on the records that workers get once their commands are applied."""
 
 
 class Jobs:
+    """The API for job queues: reads ahead, proposes offers, and serves workers' requests.
+
+    Owns one `_Dispatcher` per group and stream while workers are asking. Nothing here is
+    replicated: apply alone decides which worker gets which job.
+    """
+
     def __init__(self, writes: Writes, reads: Reads, groups: Groups) -> None:
         self._writes = writes
         self._reads = reads
@@ -92,7 +98,7 @@ class Jobs:
     async def records(
         self, stream: str, offsets: Sequence[int], bytes_max: int
     ) -> tuple[list[StoredRecord], int]:
-        """Return the records at the ascending `offsets`, and how many offsets were dealt with.
+        """Return the records at the ascending `offsets`, and how many offsets were processed.
 
         Trimmed and compacted records are left out. Stops once the records take `bytes_max`.
         """
@@ -138,7 +144,7 @@ class Jobs:
             await self._reads.barrier(timeout_s=timeout_s)
 
     def attempts(self, group: str, stream: str, leased: LeasedJobs) -> dict[int, int]:
-        """Return the attempts at each job that the worker still has, by ascending offset."""
+        """Return the attempts at each job that the worker still holds, by ascending offset."""
         queue = self._machine.groups.jobs.find(group, stream)
         if queue is None:
             return {}
@@ -162,7 +168,7 @@ class Jobs:
         return self._machine.groups.jobs.removed.take_for_workers(group, stream)
 
     async def work(self, work: JobsWork, *, wait_s: float, timeout_s: float) -> TakenJobs:
-        """Note a worker's report, and hand it the jobs it wants, waiting up to `wait_s` for one.
+        """Record a worker's report and assign it jobs, waiting up to `wait_s` for one.
 
         Does not wait while `take_removed` has something to return.
 
@@ -171,7 +177,7 @@ class Jobs:
         """
         check_jobs_level(self._machine)
         deadline = asyncio.get_running_loop().time() + wait_s
-        # A group's first worker hears at once if a consumer keeps it out.
+        # A group's first worker gets an error at once if a consumer holds the lease.
         has_report = bool(work.done or work.kept or work.returned or work.begun)
         has_report = has_report or self._queue(work) is None
         lost: list[int] = []
@@ -192,7 +198,7 @@ class Jobs:
                 reports = self._machine.groups.jobs.removed
                 if left_s <= 0 or reports.has_for_workers(work.group, work.stream):
                     return self._nothing(work, lost)
-                if is_free or has_report:  # look again: something may have come meanwhile
+                if is_free or has_report:  # check again: jobs may have arrived meanwhile
                     work, has_report = without_report(work), False
                 else:
                     await self._wait(work, left_s)
@@ -200,7 +206,7 @@ class Jobs:
     async def reopen(
         self, commit: OffsetCommit, offsets: Sequence[int], *, timeout_s: float
     ) -> CommitReceipt:
-        """Set a group's workers to go on at the commit's offset, with the ascending `offsets` below
+        """Make a group's workers resume at the commit's offset, with the ascending `offsets` below
         it still open. Ends the commit's lease.
 
         Raises what `Groups.commit_offset` raises, and NotReady as `work` does.
@@ -216,7 +222,7 @@ class Jobs:
         done_to = dataclasses.replace(commit, offset=start)
         receipt = await self._groups.commit_offset(done_to, timeout_s=timeout_s)
         group, name, end, now = commit.group, commit.stream, commit.offset, self._writes.wall_ms()
-        # Both commands go in together, so that no worker comes between them.
+        # Submit both commands together, so that no worker's command comes between them.
         await asyncio.gather(
             self._writes.call(ReleaseLease(group, name, commit.lease, None, now), timeout_s),
             self._writes.call(
@@ -280,7 +286,7 @@ class Jobs:
         return self._machine.feature_level >= levels.JOB_SUSPECTS
 
     async def _wait(self, work: JobsWork, left_s: float) -> None:
-        """Wait until a job may be free for the worker, or the time is over."""
+        """Wait until a job may be free for the worker, or the timeout expires."""
         queue = self._queue(work)
         free_at = queue.free_at() if queue is not None else None
         if free_at is not None:
@@ -288,7 +294,7 @@ class Jobs:
         await self._reads.wait_changed([work.stream, jobs_name(work.group, work.stream)], left_s)
 
     async def _read_ahead(self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream) -> bool:
-        """Offer the next records unless enough are free; return whether a job may be had."""
+        """Offer the next records unless enough are free; return whether a job is available."""
         async with dispatcher.lock:
             while True:
                 queue = self._queue(work)
@@ -322,7 +328,7 @@ class Jobs:
     async def _offer(
         self, dispatcher: _Dispatcher, work: JobsWork, stream: Stream, start: int, count: int
     ) -> None:
-        """Read on from `start`, and submit an offer that is applied before the next command."""
+        """Read from `start`, and submit an offer that is applied before the next command."""
         try:
             batches = await self._reads.batches(stream, start, READ_BYTES)
         except OffsetTrimmed:
@@ -344,7 +350,7 @@ class Jobs:
     def _offered(
         self, dispatcher: _Dispatcher, stream: Stream, offer: OfferJobs, outcome: Any
     ) -> None:
-        """Take note of an offer's outcome: a refusal, or the offset to which the group has read."""
+        """Record an offer's outcome: a refusal, or the offset to which the group has read."""
         dispatcher.offered -= len(offer.records)
         is_whole = isinstance(outcome, int) and outcome >= offer.end
         if not is_whole or offer.end == dispatcher.offered_to:
@@ -376,7 +382,7 @@ class Jobs:
         return key_digest(key), delay_ms
 
     def _delay_ms(self, not_before: object) -> int:
-        """Return the ms until `not_before`; 0 if it is no time, which the front end handles."""
+        """Return the ms until `not_before`; 0 if it is invalid, which the front end handles."""
         try:
             return max(0, due_ms(not_before) - self._writes.wall_ms())
         except ValueError:
@@ -386,7 +392,7 @@ class Jobs:
 def _next_batches(batches: list[Batch], end: int) -> tuple[list[Batch], int]:
     """Return the first batches for one offer, and their weight.
 
-    They reach offset `end` unless that takes too long. A heavy batch goes alone.
+    They reach offset `end` unless that takes too long. A heavy batch is offered alone.
     """
     total = 0
     for number, batch in enumerate(batches):
@@ -405,7 +411,7 @@ def _sized_records(batch: Batch, offsets: Sequence[int]) -> list[tuple[StoredRec
 
 
 def without_report(work: JobsWork) -> JobsWork:
-    """Return the request without the worker's report, which has been noted."""
+    """Return the request without the worker's report, which has been recorded."""
     return dataclasses.replace(work, done=[], kept=[], returned=[], begun=[])
 
 

@@ -18,11 +18,11 @@ class Use(NamedTuple):
     used: int
     owner: Owner = MappingProxyType({})
     most: int | None = None
-    """The limit, if the owner has another one than the table."""
+    """The owner's own limit, if it differs from the one in `LIMITS`."""
 
 
 def uses(machine: StateMachine) -> Iterator[LimitUse]:
-    """Yield the use of every limit. Takes time for each stream and producer, for nothing else."""
+    """Yield the use of every limit. The cost is linear in streams and producers only."""
     for name, limit in LIMITS.items():
         use = _USES[name](machine)
         if use is None:
@@ -36,7 +36,7 @@ def uses(machine: StateMachine) -> Iterator[LimitUse]:
 
 
 def _lately(count: int, oldest_at: int, machine: StateMachine) -> int:
-    """Return how many of `count` came in the last ten minutes, if all came evenly."""
+    """Estimate how many of `count` arrived in the last ten minutes, assuming an even rate."""
     return count * _LATELY_MS // max(_LATELY_MS, machine.log_time - oldest_at)
 
 
@@ -120,4 +120,4 @@ _USES: Final[Mapping[str, Callable[[StateMachine], Use | None]]] = {
     "producer_streams": _producer_streams,
     "producer_streams_in_all": _producer_streams_in_all,
 }
-"""Each limit's use, by the names of `LIMITS`; None if it does not hold at this feature level."""
+"""Each limit's use, by the names of `LIMITS`; None if it does not apply at this feature level."""

@@ -1,8 +1,8 @@
-"""Changes of members, asked for on the leader and waited for.
+"""Membership changes: requested on the leader, which waits for them to complete.
 
 One call may take several entries: a new voter is added as a learner, sent the log, and promoted by
-whoever leads then (`members.next_step`). So a call that is cut off leaves a change that goes on,
-and the same call again waits for it.
+whichever node leads then (`members.next_step`). So the change continues if the call is interrupted,
+and repeating the call waits for it.
 """
 
 from __future__ import annotations
@@ -28,13 +28,17 @@ HAND_OVER_TIMEOUT_S = 2.0
 LEVEL_S = 5.0
 """Time to wait for a feature level; a new cluster reaches its own long before."""
 ALIVE_S = 1.0
-"""Silence below which a node counts as alive at its address."""
+"""A node heard from within this time counts as alive at its address."""
 CALLS_AGAIN_S = 2.0
-"""Time within which a running node of another cluster calls again."""
+"""Time within which a running node of another cluster reconnects."""
 
 
 class Members:
-    """Changes of members and of the leader. All raise NotLeader and NoLeader."""
+    """Membership changes and leadership transfers. All raise NotLeader and NoLeader.
+
+    Only one change runs at a time. A leader never removes or demotes itself: it transfers
+    leadership first.
+    """
 
     def __init__(self, writes: Writes, status: Status) -> None:
         self._writes = writes
@@ -52,8 +56,9 @@ class Members:
     ) -> NodeStatus:
         """Make `node` a `voter` or `learner` at `address`, and return once it is one.
 
-        Adds it, moves it, promotes or demotes it. Without a role a member keeps the one that it
-        has, and a new one votes. Raises MembershipConflict, OutcomeUnknown (it goes on by itself).
+        Adds it, moves it, promotes or demotes it. Without a role a member keeps its current one,
+        and a new member becomes a voter. Raises MembershipConflict, OutcomeUnknown (the change
+        continues in the background).
         """
         self._writes.check_intake()
         known = self._core.members.newest.get(node)
@@ -62,7 +67,7 @@ class Members:
         else:
             as_voter = role == VOTER
         if as_voter or known is None or not (known.is_voter or known.becomes_voter):
-            await self._refuse_if_foreign(node, timeout_s)  # taking its vote away is always right
+            await self._refuse_if_foreign(node, timeout_s)  # demoting it is always safe
         if node == self._core.node_id and not as_voter:
             await self._give_way(timeout_s)
         if known is not None and known.address != address and self._is_alive(node):
@@ -92,7 +97,8 @@ class Members:
         """Bootstrap the cluster without the nodes in `lost`, and return its first leader.
 
         Called on any node that waits for them. Raises UnknownMember, MembershipConflict if one of
-        them can be reached, or any node has data; OutcomeUnknown (it goes on by itself).
+        them can be reached, or any node has data; OutcomeUnknown (the bootstrap continues in the
+        background).
         """
         members, bootstrap = self._core.members, self._core.bootstrap
         if not members.may_bootstrap:
@@ -119,14 +125,14 @@ class Members:
         return leader
 
     async def remove(self, node: str, *, timeout_s: float) -> None:
-        """Take `node` out of the cluster; the leader hands over first and says NotLeader.
+        """Remove `node`; if it is the leader, it transfers leadership and raises NotLeader.
 
         Raises UnknownMember, MembershipConflict, OutcomeUnknown.
         """
         self._writes.check_intake()
         if self._core.members.newest.get(node) is None:
             raise UnknownMember(f"{node} is not a member", node=node)
-        removed(self._core.members.newest, node)  # refuses the only voter before any hand-over
+        removed(self._core.members.newest, node)  # refuse the only voter before any transfer
         if node == self._core.node_id:
             await self._give_way(timeout_s)
         await self._run(
@@ -134,10 +140,11 @@ class Members:
         )
 
     async def drain(self, node: str, *, is_drained: bool, timeout_s: float) -> str:
-        """Drain `node`, so that it leaves leading to others, or undrain it; return the leader.
+        """Drain `node`, so that it avoids leadership, or undrain it; return the leader.
 
-        Raises UnknownMember, MembershipConflict, OutcomeUnknown (it goes on by itself), and
-        NotCaughtUp if the node is drained and leads, because nobody else can yet.
+        Raises UnknownMember, MembershipConflict, OutcomeUnknown (the change continues in the
+        background), and NotCaughtUp if the node is drained but still leads because no other node
+        can yet.
         """
         self._writes.check_intake()
         if self._core.members.newest.get(node) is None:
@@ -163,12 +170,12 @@ class Members:
         return self._status.leader_id or self._core.node_id
 
     async def _give_way(self, timeout_s: float) -> None:
-        """Hand over and raise NotLeader: a leader never changes its own membership."""
+        """Transfer leadership and raise NotLeader: a leader never changes its own membership."""
         raise NotLeader(await self.hand_over(None, timeout_s=min(timeout_s, HAND_OVER_TIMEOUT_S)))
 
     async def transfer_leadership(self, node: str | None, *, timeout_s: float) -> str:
-        """Hand leadership to `node`, or to the most advanced follower; returns the new leader once
-        it leads. Raises NotCaughtUp if `node` did not take over in time.
+        """Transfer leadership to `node`, or to the most advanced follower; returns the new leader
+        once it leads. Raises NotCaughtUp if `node` did not take over in time.
         """
         self._writes.check_intake()
         member = self._core.members.newest.get(node) if node is not None else None
@@ -179,7 +186,7 @@ class Members:
         return await self.hand_over(node, timeout_s=timeout_s)
 
     async def hand_over(self, node: str | None, *, timeout_s: float) -> str:
-        """Do what `transfer_leadership` does, also while this node stops."""
+        """Like `transfer_leadership`, but also works while this node is stopping."""
         core = self._core
         if not self._engine.hand_over(node):
             raise NotCaughtUp("no connected node can take over leadership")
@@ -195,7 +202,8 @@ class Members:
     async def _refuse_if_foreign(self, node: str, timeout_s: float) -> None:
         """Raise MembershipConflict if `node` runs as a node of another cluster.
 
-        It may have been stopped just now to rejoin, so it gets time to fall silent.
+        It may have been stopped just now to rejoin, so wait for its last connection attempt to age
+        out.
         """
         loop = asyncio.get_running_loop()
         until = loop.time() + min(CALLS_AGAIN_S, timeout_s / 2)
@@ -234,7 +242,7 @@ class Members:
                 raise MembershipConflict("another membership change is not committed yet") from None
 
     async def _begin(self, plan: Callable[[Config], Config]) -> None:
-        """Propose the config that `plan` returns; a new leader may have to hear peers first."""
+        """Propose the config that `plan` returns; a new leader may have to reach peers first."""
         loop = asyncio.get_running_loop()
         patient_until = loop.time() + PATIENCE_S
         while True:

@@ -1,15 +1,15 @@
 """Idempotent producers and their transactions.
 
-From feature level 6 on the replicated state holds a transaction's parts (`held.py`). Below it a
+From feature level 6 on the replicated state holds a transaction's writes (`held.py`). Below it a
 front end on the leader holds them, and then has them written in one entry:
 
     begin     before the first of them is held
     commit    `replica.groups.transact`, with `Transaction.producer`
     abort     the front end forgets what it held
 
-Another leader holds nothing. `state` tells it what to say to a producer that goes on there: its
-transaction is COMMITTED, and only the answer was lost; or OPEN, so that its records are lost, and
-it must abort. Only the log can tell these two apart.
+A new leader holds nothing. When a producer continues there, `state` gives the response: its
+transaction is COMMITTED, and only the response was lost; or OPEN, so its records are lost and it
+must abort. Only the log can distinguish the two.
 """
 
 from __future__ import annotations
@@ -25,8 +25,8 @@ from .writes import Writes, check_kafka_level
 
 
 class Producers:
-    """Producers' calls, on the leader. All raise the errors of `Writes`; ProducerFenced if another
-    producer has taken the name, and ProducerExpired after a week without an append.
+    """The API for producers, on the leader. All raise the errors of `Writes`; ProducerFenced if
+    another producer has taken the name, and ProducerExpired after a week without an append.
     """
 
     def __init__(self, writes: Writes) -> None:
@@ -48,7 +48,7 @@ class Producers:
         """Return a producer's id and epoch. A name in use gets its next epoch, fencing the last.
 
         A producer that passes the id and epoch it `held` is fenced if another has taken the name
-        since, and may ask again if the answer was lost.
+        since, and may retry if the response was lost.
         """
         if held is not None:
             check_kafka_level(self._engine.machine)
@@ -58,12 +58,12 @@ class Producers:
         return cast("tuple[int, int]", await self._writes.call(command, timeout_s))
 
     def check_name(self, producer_id: int, name: str) -> None:
-        """Raise ProducerExpired if the producer is known, and not by this name."""
+        """Raise ProducerExpired if the producer is known, but under another name."""
         if self._engine.machine.producers.is_misnamed(producer_id, name):
             raise ProducerExpired(f"producer {producer_id} is not registered as {name}")
 
     def may_skip(self, producer_id: int, stream: str) -> bool:
-        """Return whether this node, as the leader, takes any sequence of a Kafka producer there."""
+        """Return whether this leader accepts any sequence from a Kafka producer in `stream`."""
         machine = self._engine.machine
         if machine.feature_level < levels.KAFKA_PRODUCER_IDS or not self._engine.core.is_leader:
             return False

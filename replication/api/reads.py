@@ -1,6 +1,6 @@
 """Reads of this node's copy: a committed prefix of every stream.
 
-A reader at the high watermark waits for an append instead of asking again.
+A reader at the high watermark waits for an append instead of polling.
 """
 
 from __future__ import annotations
@@ -42,6 +42,13 @@ batch, except among the newest, which are in memory.
 
 
 class Reads(BatchReads):
+    """The API for reads on any node, and the readers that wait for new entries.
+
+    Owns the waiters, which survive a replacement of the engine. Reads see only applied entries, and
+    raise NotReady until this node has caught up since it started. Call `barrier` first for a
+    linearizable read.
+    """
+
     def __init__(self) -> None:
         super().__init__()
         self.searches: Searches
@@ -58,14 +65,14 @@ class Reads(BatchReads):
         return await self.decoder.run(HEAVY, job)
 
     def attach(self, engine: Engine) -> None:
-        """Read from this engine from now on; waiting readers go on waiting."""
+        """Read from this engine from now on; waiting readers keep waiting."""
         super().attach(engine)
         self._core = engine.core
         self.searches = Searches(engine.background.indexer, self)
         self.order.attach(self._machine, self._files)
 
     def close(self) -> None:
-        """Refuse the readers that wait for records."""
+        """Wake the readers that wait for records; they raise ShuttingDown."""
         self._is_closed = True
         for waiters in self._change_waiters.values():
             for waiter in waiters:
@@ -121,7 +128,7 @@ class Reads(BatchReads):
         return stream
 
     def idempotency_receipt(self, stream: str, key: str) -> Receipt:
-        """Return the first receipt of the append that used `key`, as it was given."""
+        """Return the original receipt of the append that used `key`."""
         found = self.find(stream)
         log_time, clocks = self._machine.log_time, self._engine.clocks
         appended = found.keys.find(key, log_time)
@@ -151,7 +158,7 @@ class Reads(BatchReads):
             self._applied_waiters.remove(entry)
 
     def check_offset(self, name: str, offset: int) -> None:
-        """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if no read begins there."""
+        """Raise OffsetTrimmed, BeyondHighWatermark or UnknownStream if `offset` is invalid."""
         check_offset(self.find(name), offset)
 
     async def read(
@@ -166,9 +173,9 @@ class Reads(BatchReads):
         """Return whole batches from `offset` on (None: the log start; negative: from the tail).
 
         At the high watermark it waits up to `wait_ms` for more. Raises UnknownStream,
-        OffsetTrimmed, BeyondHighWatermark, NotReady; StreamReplaced if the name means another
-        stream than `stream_id`, or does so after the wait; Unreadable if the bytes on disk are not
-        what was written and no other node helped in time.
+        OffsetTrimmed, BeyondHighWatermark, NotReady; StreamReplaced if the name refers to a stream
+        other than `stream_id`, before or after the wait; Unreadable if the data on disk is damaged
+        and was not repaired in time.
         """
         stream = self.find(name, stream_id)
         start = stream.log_start_offset if offset is None else offset

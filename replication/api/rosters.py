@@ -1,4 +1,4 @@
-"""The rosters of Kafka's consumer groups, for their coordinator on the leader."""
+"""Kafka consumer group metadata, for the group coordinator on the leader."""
 
 from __future__ import annotations
 
@@ -24,19 +24,19 @@ class Rosters:
 
     @property
     def are_kept(self) -> bool:
-        """True once all members of the cluster know rosters (feature level 6)."""
+        """True once all members of the cluster support replicated group metadata (level 6)."""
         return self._machine.feature_level >= levels.KAFKA_GROUPS
 
     def all(self) -> Mapping[str, Roster]:
-        """Return the applied rosters by group."""
+        """Return the applied group metadata, by group."""
         return self._machine.rosters.by_group
 
     async def put(
         self, group: str, roster: Roster, *, after: Roster | None, timeout_s: float
     ) -> None:
-        """Replace a group's roster. Raises LimitReached, and the errors of `Writes`.
+        """Replace a group's metadata. Raises LimitReached, and the errors of `Writes`.
 
-        Only the difference from `after` is written, which must be the roster that the log has last.
+        Only the difference from `after` is written, which must be the latest metadata in the log.
         Pass None if that is not certain.
         """
         assert self.are_kept

@@ -1,4 +1,4 @@
-"""Records that are larger than their stream takes now, refused before the log has to carry them."""
+"""Refusal of records that exceed their stream's size limit, before they reach the log."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from ..state.stream import Stream
 from ..state.transactions import blame
 
 _DECODED_HEADERS_MAX: Final = 100_000
-"""Headers up to which an append is decoded, on the event loop, to name the record at fault."""
+"""Maximum headers for which an append is decoded on the loop to identify the oversized record."""
 
 
 def too_large(streams: Mapping[str, Stream], command: Command) -> RecordTooLarge | None:
-    """Return the refusal of an append, or a transaction's first, that has too large a record."""
+    """Return the error for an append, or a transaction's first append, with an oversized record."""
     if isinstance(command, AppendBatch):
         stream = streams.get(command.stream)
         if stream is None or command.record_bytes_max <= stream.record_bytes_max:

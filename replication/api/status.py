@@ -24,10 +24,16 @@ from .reads import lag_ms
 
 STREAMS_LOOKED_AT = 100
 LIMITS_S = 2.0
-"""Least interval between two scans of the limits; slow scans take at most 1 % of the time."""
+"""Minimum interval between two scans of the limits; slow scans take at most 1 % of the time."""
 
 
 class Status:
+    """A read-only view of this node and its cluster, for health checks, metrics and alarms.
+
+    Computed from memory, so it works without a leader and before the node has caught up. Only the
+    use of limits is cached (`LIMITS_S`).
+    """
+
     def __init__(self, config: ReplicaConfig, peers: Peers) -> None:
         self._config = config
         self._peers = peers
@@ -47,20 +53,20 @@ class Status:
 
     @property
     def fenced_by(self) -> str | None:
-        """Id of the cluster that has replaced this node's, once that holds across a restart."""
+        """Id of the cluster that has replaced this node's, once the fence is durable."""
         fence = self._engine.background.kept_fence
         return fence.new_cluster_id if fence is not None else None
 
     @property
     def clients_cluster_id(self) -> str | None:
         """Id of the cluster that clients belong to. A fenced node names its successor: a client
-        stays with its cluster as long as any node answers for that.
+        stays with its cluster as long as any node responds with that id.
         """
         return self.fenced_by or self.cluster_id
 
     @property
     def why_leaderless(self) -> str:
-        """The words in which a node without a leader refuses a write."""
+        """The error text with which a node without a leader refuses a write."""
         fence = self._core.members.fenced_by
         return "the cluster has no leader" if fence is None else why_fenced(fence)
 
@@ -106,8 +112,8 @@ class Status:
 
     @property
     def is_standing_copy(self) -> bool:
-        """True for a learner that stays one and has caught up since it started: it is there for
-        local reads, which need no leader.
+        """True for a permanent learner that has caught up since it started: it serves local reads,
+        which need no leader.
         """
         me = self._core.members.newest.get(self._config.id)
         return self._core.synced and me is not None and not (me.is_voter or me.becomes_voter)
@@ -158,11 +164,11 @@ class Status:
         )
 
     def other_cluster_of(self, node: str, within_s: float) -> str | None:
-        """Return the other cluster as whose node `node` has called within that time, if any."""
+        """Return the other cluster that `node` connected from within that time, if any."""
         return self._peers.other_clusters.by_node(within_s).get(node)
 
     def limits(self) -> list[LimitUse]:
-        """Return the use of every limit of the replicated state, as of some seconds ago."""
+        """Return the use of every limit of the replicated state, cached for a few seconds."""
         began = clock.now()
         if began >= self._look_at:
             self._limits = list(uses(self._engine.machine))
@@ -172,12 +178,12 @@ class Status:
 
     @property
     def newest_backup_at(self) -> int | None:
-        """Time at which the newest backup was noted, ms since the epoch; None if there was none."""
+        """Time at which the newest backup was recorded, ms since the epoch; None if none."""
         stream = self._engine.machine.streams.get(BACKUPS)
         return stream.last_timestamp if stream is not None else None
 
     def _oldest_record_at(self) -> int | None:
-        """Return the oldest record's append time, of the first streams: this runs every second."""
+        """Return the oldest append time in the first streams only: this runs every second."""
         streams = islice(self._engine.machine.streams.values(), STREAMS_LOOKED_AT)
         found = (next(iter(stream.segments), None) for stream in streams)
         return min((segment.first_at for segment in found if segment is not None), default=None)
@@ -204,7 +210,7 @@ class Status:
         }
 
     def vitals(self) -> Vitals:
-        """Return this node's figures for operators; works also before it has caught up."""
+        """Return this node's metrics; works even before it has caught up."""
         engine, machine = self._engine, self._engine.machine
         background, capacity = engine.background, engine.background.capacity
         streams = machine.streams.values()
@@ -234,7 +240,7 @@ class Status:
         )
 
     def damaged(self, count_max: int) -> list[DamagedPlace]:
-        """Return the first `count_max` damaged places that are being repaired."""
+        """Return the first `count_max` damaged ranges that are being repaired."""
         return self._engine.background.repairs.places(count_max)
 
     def _node_status(self, member: Member, offsets_ms: Mapping[str, int]) -> NodeStatus:
@@ -256,7 +262,7 @@ class Status:
         is_follower = node == self._config.id and self.leader_id not in (None, node)
         behind = lag.own if is_follower else lag.behind(node)
         if match == 0 and behind is not None and not is_heard:
-            match = behind.has_index  # it has not answered this leader, but an earlier one
+            match = behind.has_index  # it responded only to an earlier leader
         return NodeStatus(
             id=node,
             http=self._http_of(node),

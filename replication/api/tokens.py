@@ -1,4 +1,4 @@
-"""Tokens: made and revoked on the leader, looked up on any node."""
+"""Tokens: created and revoked on the leader, looked up on any node."""
 
 from __future__ import annotations
 
@@ -22,11 +22,11 @@ class Tokens:
         self._machine = engine.machine
 
     def now_ms(self) -> int:
-        """Return the wall time that a token's end is compared with."""
+        """Return the wall time that a token's expiry is compared with."""
         return self._writes.wall_ms()
 
     def find(self, digest: bytes) -> Token | None:
-        """Return the token with this digest, whether it has ended or not.
+        """Return the token with this digest, whether it has expired or not.
 
         Raises NotReady: a token that this node knows from before its start may have been revoked.
         """

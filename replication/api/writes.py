@@ -1,4 +1,4 @@
-"""Writes, on the leader: the one place that says whether a command may come in."""
+"""Writes on the leader: the single point of admission control for commands."""
 
 from __future__ import annotations
 
@@ -63,8 +63,11 @@ _TAKEN_WHEN_CRITICAL = (
 
 
 class Writes:
-    """The leader's writes. All raise NotLeader, NoLeader, Throttled, ShuttingDown (certainly not
-    written), and OutcomeUnknown if leadership or `timeout_s` ends with the command in the log.
+    """The leader's writes: admission control, and the deadline of every command in flight.
+
+    All raise NotLeader, NoLeader, Throttled, ShuttingDown (certainly not written), and
+    OutcomeUnknown if leadership is lost or `timeout_s` expires after the command has entered the
+    log.
     """
 
     def __init__(self, limits: Limits, reads: Reads) -> None:
@@ -75,16 +78,16 @@ class Writes:
         """Returns the majority's wall time, ms since the epoch, which commands carry."""
         self._is_closed = False
         self._deadlines: dict[Pending, float] = {}
-        """Deadline of each command under way, by `clock.now`."""
+        """Deadline of each command in flight, by `clock.now`."""
         self._is_watching = False
 
     def attach(self, engine: Engine) -> None:
-        """Give commands to this engine from now on."""
+        """Submit commands to this engine from now on."""
         self._engine = engine
         self.wall_ms = engine.clocks.wall_ms
 
     def close(self) -> None:
-        """Take no more commands."""
+        """Stop accepting commands."""
         self._is_closed = True
 
     @property
@@ -105,8 +108,8 @@ class Writes:
         """Append a batch, for a caller that has no task to wait in.
 
         An immediate refusal is raised. Else `settle` is called once, with the receipt or the
-        ReplicationError; at most `LATE_S` after the time is over. It gets None if conditions cannot
-        be judged without waiting: nothing was written, and `append` has to do it.
+        ReplicationError; at most `LATE_S` after the timeout. It gets None if conditions cannot be
+        checked without waiting: nothing was written, and the caller must use `append`.
         """
         command, guard = self._checked(append), None
         if append.conditions:
@@ -125,7 +128,7 @@ class Writes:
         self._end_after(timeout_s, pending)
 
     def check_append(self, append: Append) -> None:
-        """Raise the refusal that the append would meet now, for a caller that holds it back."""
+        """Raise the error that the append would get now, for a caller that buffers it."""
         self.check_intake()
         command, stream = self._checked(append), self._reads.find(append.stream)
         refusal = self._excess_of(command) or stream.refusal_of(command, stream.next_offset)
@@ -138,7 +141,7 @@ class Writes:
             self._watch()
 
     def _watch(self) -> None:
-        """Time out late commands. One timer serves all: one each costs as much as queueing."""
+        """Time out late commands. One timer serves all: a timer each costs as much as queueing."""
         now = clock.now()
         for pending in [each for each, deadline in self._deadlines.items() if deadline <= now]:
             pending.settle(_late(pending))
@@ -166,7 +169,7 @@ class Writes:
         return cast("tuple[StreamInfo, bool]", await self.call(command, timeout_s))
 
     async def add_partitions(self, name: str, partitions: int, *, timeout_s: float) -> None:
-        """Grow a stream to `partitions` in all. UnknownStream; InvalidRequest if it has more."""
+        """Grow a stream to `partitions` in total. UnknownStream; InvalidRequest if it has more."""
         check_kafka_level(self._engine.machine)
         await self.call(AddPartitions(name, partitions, self.wall_ms()), timeout_s)
 
@@ -181,8 +184,8 @@ class Writes:
         return cast("StreamInfo", await self.call(command, timeout_s))
 
     async def trim(self, name: str, before: int, *, timeout_s: float) -> int:
-        """Remove the records below `before`, for ever; return the log start offset, which may have
-        been above it already. UnknownStream, BeyondHighWatermark.
+        """Remove the records below `before`, permanently; return the log start offset, which may
+        have been above it already. UnknownStream, BeyondHighWatermark.
         """
         return cast("int", await self.call(TrimStream(name, before, self.wall_ms()), timeout_s))
 
@@ -213,8 +216,8 @@ class Writes:
         body_bytes: int = 0,
         guard: Guard | UnlessRepeat | None = None,
     ) -> Any:
-        """Have the command applied and return its result, or raise its refusal. With a guard the
-        result may be `Verdict.LOOK_AGAIN`: judge the conditions anew.
+        """Propose the command and return its result, or raise its refusal. With a guard the result
+        may be `Verdict.LOOK_AGAIN`: check the conditions again.
         """
         settled = asyncio.get_running_loop().create_future()
         pending = self.submit(command, body_bytes, partial(resolve, settled), guard)
@@ -254,7 +257,7 @@ class Writes:
         conditions: Sequence[AppendCondition],
         deadline: float,
     ) -> Guard | UnlessRepeat:
-        """Check the conditions now, and return the guard that judges the command in its turn."""
+        """Check the conditions now; return the guard that rechecks them when proposing."""
         machine, knew_all = self._engine.machine, self.knows_all()
         try:
             self.check_intake()
@@ -274,7 +277,7 @@ class Writes:
                 final = recheck if recheck() is not None else partial(_same, refusal)
                 confirmed = Confirmed(self._engine, final, Verdict.LOOK_AGAIN)
                 return self._unless_repeat(command, confirmed.judge)
-            # A new leader judged by a state that may lack entries: its refusal is not final.
+            # A new leader checked against a state that may lack entries: the refusal is not final.
             verdict = refusal if knew_all else Verdict.LOOK_AGAIN
             return self._unless_repeat(command, lambda: verdict)
 
@@ -297,8 +300,8 @@ class Writes:
     ) -> Pending:
         """Admit a command or raise its refusal; `settle` gets the outcome later, once.
 
-        A refusal for the disks' or the stream's size, or for a passed `if_offset`, may reach
-        `settle` too: only later is it certain that the command is no repeat.
+        A refusal for disk space, record size or a stale `if_offset` may reach `settle` too: only
+        later is it certain that the command is not a duplicate.
         """
         engine = self._engine
         if not isinstance(command, AppendBatch):  # an append's fields were checked with its records
@@ -307,10 +310,10 @@ class Writes:
         try:
             self.check_intake()
         except Throttled as refusal:
-            # A repeat is answered from the state and adds no load: do not throttle it.
+            # A duplicate is served from the state and adds no load: do not throttle it.
             if isinstance(engine.machine.repeat_of(command), FirstReceipt):
                 guard = self._unless_repeat(command, partial(_same, refusal))
-            elif not isinstance(command, RefuseParts):  # the next leader must know of the throttled
+            elif not isinstance(command, RefuseParts):  # the next leader must know of throttling
                 raise
         else:
             adds_records = body_bytes > 0 and isinstance(command, AppendBatch | Transact)
@@ -329,7 +332,7 @@ class Writes:
         return pending
 
     def _check_last_room(self, command: Command) -> None:
-        """Raise DiskFull for a command that would take the room which freeing space needs."""
+        """Raise DiskFull for a command that would use the space reserved for freeing space."""
         capacity = self._engine.background.capacity
         if not capacity.is_critical() or not self._engine.core.is_leader:
             return
@@ -342,7 +345,7 @@ class Writes:
         raise DiskFull(detail, free_bytes=capacity.free_bytes)
 
     def _excess_of(self, command: Command) -> Refused | None:
-        """Return the refusal of records that are too much for the disks or for their stream."""
+        """Return the error for records that exceed the free disk space or their stream's limit."""
         engine = self._engine
         if engine.batcher.held_bytes > engine.background.room_bytes:
             return DiskFull(
@@ -352,7 +355,7 @@ class Writes:
         return too_large(engine.machine.streams, command)
 
     def check_intake(self) -> None:
-        """Raise the error that keeps this node from taking a command, if there is one."""
+        """Raise the error that keeps this node from accepting a command, if there is one."""
         if self._is_closed:
             raise ShuttingDown("this node is shutting down")
         core = self._engine.core
@@ -367,7 +370,7 @@ class Writes:
 
 
 def check_kafka_level(machine: StateMachine) -> None:
-    """Raise NotReady until all members know the commands for Kafka (feature level 5)."""
+    """Raise NotReady until all members support the commands for Kafka (feature level 5)."""
     if machine.feature_level < levels.KAFKA:
         raise NotReady("a cluster member runs an older build that does not support Kafka")
 
@@ -396,7 +399,7 @@ def _conditions_of(append: Append) -> list[AppendCondition]:
 
 
 def _same(refusal: Refused) -> Refused:
-    """Return `refusal`: a judgement that stays the same whenever it is asked for."""
+    """Return `refusal` unchanged, for use as a constant verdict."""
     return refusal
 
 

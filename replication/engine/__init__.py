@@ -1,1 +1,1 @@
-"""One turn of a node: commands that waited become one entry, one write, one round of messages."""
+"""A node's main loop: each turn makes waiting commands one entry, one write and one send."""

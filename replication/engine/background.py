@@ -1,4 +1,4 @@
-"""The work of a node that no request waits for, each kind in a part of its own.
+"""Background work that no request waits for, with one component for each kind.
 
     persistence   applied batches go to the streams' files; checkpoints
     snapshots     for nodes that are too far behind for the log
@@ -6,11 +6,11 @@
     compactor     records that newer ones replace are removed
     indexer       secondary indexes follow what is applied
     leftovers     old copies of records in the data folder are removed
-    capacity      the disk's free room
+    capacity      the disk's free space
     reports       health and clocks, exchanged between nodes
     lag           how far each member is behind
 
-All parts are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
+All components are polled every `PERIOD_S`, and as soon as a job of theirs has ended.
 """
 
 from __future__ import annotations
@@ -48,14 +48,21 @@ PERIOD_S = 0.02
 KEEP_TIME_S = 600.0
 """Period at which an idle leader writes a `Tick` to the log."""
 _TICK_SOON_S = 0.2
-"""Period of those ticks while a transaction's time is over."""
+"""Period of those ticks while a transaction has timed out."""
 RELIEVE_S = 3.0
-"""Time for which a leader's disk alone may be short of room before it hands over. If the others'
-were short too, they would have said so by then.
+"""Time for which only the leader may be low on disk space before it transfers leadership. If the
+others were low too, they would have reported it by then.
 """
 
 
 class Background:
+    """Owns the background components, polls them, and routes their messages.
+
+    On the leader it also proposes retention trims and ticks, and transfers leadership when the node
+    is drained or its disk is low or hangs. Trims and ticks are proposed only after an entry of the
+    current term is applied, so that the state includes all earlier commits.
+    """
+
     def __init__(
         self,
         context: WorkContext,
@@ -63,7 +70,7 @@ class Background:
         index_files: IndexFiles,
         on_outdated: Callable[[], None],
     ) -> None:
-        """Build the parts; `on_outdated` is called once a fetched snapshot is ready to install."""
+        """Build the components; `on_outdated` is called when a snapshot is ready to install."""
         self._clocks = clocks
         self._core = context.core
         self._machine = context.machine
@@ -73,11 +80,11 @@ class Background:
         self._jobs = context.jobs
         self._folder = context.folder
         self.kept_fence = self._keeps_fence = context.core.members.fenced_by
-        """The fence once it is in the data folder; operators are told of it no sooner."""
+        """The fence once it is stored in the data folder; it is not reported any earlier."""
         self.poll_at = float("-inf")
-        """Time of the next poll of all parts; `persistence.write_at` may come first."""
+        """Time of the next poll of all components; `persistence.write_at` may come first."""
         self.room_bytes = 0.0
-        """Bytes of appends that this disk has room for; negative if it or a majority is short."""
+        """Bytes of appends that fit on this disk; negative if it or a majority is low on space."""
         self._relieve_at = 0.0
         self._escape_at = 0.0
         self._leave_at = 0.0
@@ -126,7 +133,7 @@ class Background:
         )
 
     def retune(self) -> None:
-        """Hand changed settings to the parts that keep a copy."""
+        """Pass changed settings to the components that keep a copy."""
         limits = self._limits
         self.capacity.reserve_bytes = limits.disk_reserve_bytes
         self._core.catchup_bytes_per_s = limits.log_catchup_bytes_per_s
@@ -134,7 +141,7 @@ class Background:
         self.reports.settings = shared_settings(self._core.timing, limits)
 
     def hurry(self) -> None:
-        """Have the next turn poll all parts."""
+        """Make the next turn poll all components."""
         self.poll_at = float("-inf")
 
     def poll(self, now: float, *, log_hangs: bool) -> None:
@@ -167,7 +174,7 @@ class Background:
         self.persistence.poll(snapshots.pinned_index, is_synced=core.synced)
 
     def receive(self, peer: str, message: Message) -> None:
-        """Dispatch a message to the part that it is for."""
+        """Dispatch a message to its component."""
         if isinstance(message, SnapshotRead):
             self.snapshots.on_read(peer, message)
         elif isinstance(message, SnapshotData):
@@ -178,7 +185,7 @@ class Background:
             self.repairs.on_data(peer, message)
 
     def _keep_fence(self) -> None:
-        """Write a new fence to the data folder, so that it holds after a restart."""
+        """Write a new fence to the data folder, so that it survives a restart."""
         fence = self._core.members.fenced_by
         assert fence is not None
 
@@ -200,7 +207,7 @@ class Background:
             self._propose(trim, 0, partial(_trimmed, trim.name, start))
 
     def _keep_time(self, now: float) -> None:
-        """Propose a `Tick` now and then: after a restart of all nodes only the log has the time.
+        """Propose a `Tick` periodically: after a restart of all nodes only the log has the time.
 
         A transaction times out by a `Tick`, too.
         """
@@ -212,7 +219,7 @@ class Background:
             self._propose(Tick(self._clocks.log_ms()), 0, lambda outcome: None)
 
     def _leave_if_drained(self, now: float) -> None:
-        """Hand leadership over if this node is drained and another one can lead."""
+        """Transfer leadership if this node is drained and another one can lead."""
         core = self._core
         if now >= self._leave_at and core.members.is_drained and core.may_change_members():
             successor = core.successor()
@@ -224,16 +231,16 @@ class Background:
                 core.hand_over(successor)
 
     def _watch_disk(self, now: float, *, log_hangs: bool) -> None:
-        """Tell the core the disk's room; hand over if a leader's disk alone is short or hangs."""
+        """Update the core's disk state; transfer leadership if only this disk is low or hangs."""
         core = self._core
         self.capacity.poll()
         core.disk_is_short = self.capacity.is_short()
         core.disk_is_full = self.capacity.is_full()
         core.entry_room_bytes = self.capacity.last_room_bytes() / COPIES
-        # A follower knows only of its own disk; it may lead, and take appends, at any moment.
+        # A follower knows only its own disk; it may become leader and accept appends at any time.
         has_room = not core.is_leader or core.majority_has_room()
         self.room_bytes = self.capacity.room_bytes() if has_room else -1.0
-        # Nothing commits that is not durable on the leader, so its disk holds up everybody.
+        # Nothing commits until it is durable on the leader, so its disk blocks all writes.
         if core.is_leader and log_hangs:
             if now >= self._escape_at:
                 self._escape_at = now + RELIEVE_S

@@ -1,7 +1,7 @@
 """Commands that wait to become Raft entries, many to an entry.
 
-While an fsync runs, commands gather; when it ends, or enough have gathered, they go into the log
-together. That is the group commit: the busier the node, the larger its entries.
+While an fsync runs, commands accumulate; when it ends, or enough have accumulated, they go into the
+log together. That is the group commit: the busier the node, the larger its entries.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Settle = Callable[[Any], None]
 
 
 class Pending:
-    """One command, and the callback that hears its result, or a ReplicationError, once."""
+    """One command, and the callback that gets its result or a ReplicationError, once."""
 
     __slots__ = ("_settle", "command", "guard", "proposed", "size")
 
@@ -39,7 +39,7 @@ class Pending:
         """Condition for proposing the command; `Verdict.LOOK_AGAIN` may then be the outcome."""
         self.size = body_bytes + COMMAND_OVERHEAD_BYTES
         self.proposed = False
-        """True once the command is in an entry: from then on only the log knows its fate."""
+        """True once the command is in an entry: from then on the log decides its outcome."""
         self._settle: Settle | None = settle
 
     def settle(self, outcome: Any) -> None:
@@ -85,11 +85,17 @@ class Entry:
 
 
 class Batcher:
+    """The queue of commands waiting to be proposed, and the entries in flight.
+
+    A guarded command is checked against every command proposed before it, and stays queued until
+    its guard decides.
+    """
+
     def __init__(self, entry_bytes_max: int, matcher: Matcher) -> None:
         self.bytes = 0
         """Size of the commands that wait to be proposed."""
         self.held_bytes = 0
-        """Size of the waiting commands plus the entries under way."""
+        """Size of the waiting commands plus the entries in flight."""
         self._entry_bytes_max = entry_bytes_max
         self._matcher = matcher
         self._waiting: deque[Pending] = deque()
@@ -145,7 +151,7 @@ class Batcher:
         return encode_commands([part.command for part in parts]), entry
 
     def _may_go(self, pending: Pending, parts: list[Pending], closed: set[str]) -> bool:
-        """Return whether a command may follow `parts`; settle it if its guard says never.
+        """Return whether a command may follow `parts`; resolve it if its guard rejects it.
 
         `closed` collects the streams of guards that are behind, which would never catch up with a
         bulk load. Later commands keep their order: only appends to other streams pass them.
@@ -167,7 +173,7 @@ class Batcher:
         return False
 
     def _ahead(self, cleared: int, parts: list[Pending]) -> Iterator[tuple[int, Command]]:
-        """Yield the commands under way and in `parts` whose numbers are above `cleared`."""
+        """Yield the commands in flight and in `parts` whose numbers are above `cleared`."""
         for entry in self._under_way:
             yield from entry.commands(cleared)
         yield from _numbered(parts, self._count + 1, cleared)

@@ -1,12 +1,12 @@
-"""Wall time and log time, right even if a node's wall clock is wrong.
+"""Wall time and log time, correct even if a node's wall clock is wrong.
 
-*Wall time* is for stamps that people read. Nodes tell each other their clocks, and the *majority's
-clock* is the median of them: of two, the earlier one. A node goes by its own while that is not
-further off than `offset_max_ms`, and by the majority's else. Readings of the others' clocks advance
-with this node's monotonic clock, so that a jump of its own is noticed at once.
+*Wall time* is for timestamps that people read. Nodes exchange clock readings, and the *majority's
+clock* is their median (of two, the earlier one). A node uses its own clock while that is within
+`offset_max_ms` of the median, and the majority's otherwise. Readings of other clocks advance with
+this node's monotonic clock, so that a jump of its own wall clock is noticed at once.
 
-*Log time* is for windows and ages. It only passes: whoever leads adds the time on its monotonic
-clock to what the log said last (`Tick`), and no wall clock has a part in it.
+*Log time* is for windows and ages. It only moves forward: the leader adds the time elapsed on its
+monotonic clock to the last value in the log (`Tick`), and no wall clock affects it.
 """
 
 from __future__ import annotations
@@ -40,6 +40,8 @@ class Reading:
 
 
 class Clocks:
+    """This node's wall time and log time, and its recent readings of the peers' clocks."""
+
     def __init__(
         self,
         *,
@@ -107,7 +109,7 @@ class Clocks:
     # ---- the others' clocks
 
     def heard(self, peer: str, wall_ms: int) -> None:
-        """Note a reading of the peer's wall clock."""
+        """Record a reading of the peer's wall clock."""
         now = clock.now()
         ahead_ms = wall_ms - int(now * 1000)
         if peer in self._readings:
@@ -117,7 +119,7 @@ class Clocks:
         self._judge(now)
 
     def poll(self, now: float) -> None:
-        """Keep up with log time, and find the median again every `JUDGE_S`."""
+        """Track log time, and recompute the median every `JUDGE_S`."""
         self.log_ms()
         if now < self._judge_at:
             return
@@ -125,7 +127,7 @@ class Clocks:
         self._judge(now)
 
     def _judge(self, now: float) -> None:
-        """Drop stale readings, and find the bounds of the median again."""
+        """Drop stale readings, and recompute the bounds of the median."""
         members = {member.id for member in self._core.members.newest.members}
         for peer, reading in list(self._readings.items()):
             if reading.heard_at < now - FORGET_S or peer not in members:

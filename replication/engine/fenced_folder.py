@@ -1,4 +1,4 @@
-"""The folder of a stopped, fenced node: lifting its fence, and passing it to the new cluster."""
+"""Offline operations on a fenced node's folder: lift the fence, or move it to the new cluster."""
 
 from __future__ import annotations
 
@@ -68,10 +68,10 @@ def _fence(folder: StoppedFolder) -> Succession | None:
 
 
 def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str:
-    """Lift the fence of the cluster `cluster_id` for good, and return the node's id.
+    """Lift the fence of the cluster `cluster_id` permanently, and return the node's id.
 
-    A node that was down and is not fenced yet is spared it. Blocks; raises NotConfirmed,
-    StorageError, OSError.
+    A node that was down and is not fenced yet will not be fenced by it. Blocks; raises
+    NotConfirmed, StorageError, OSError.
     """
     with StoppedFolder.open(path, files) as stopped:
         fence, mark = _fence(stopped), stopped.mark
@@ -87,10 +87,10 @@ def overrule(path: str, cluster_id: str, *, files: FileSystem = OS_FILES) -> str
 
 
 def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -> Rejoined:
-    """Pass a fenced node's folder to the cluster that has replaced its own.
+    """Move a fenced node's folder to the cluster that has replaced its own.
 
-    The node becomes one with an empty disk, under a new disk id, whose first snapshot is fetched
-    already as far as both clusters have the same batches. After an interruption it fetches more.
+    The node restarts as an empty one with a new disk id; the batches that both clusters share are
+    kept as an already fetched part of its first snapshot. After an interruption it fetches more.
     Blocks; raises StorageError, OSError, and NotConfirmed if only this folder has some records,
     unless it `discards` them.
     """
@@ -99,7 +99,7 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
         assert stopped.mark is not None
         node = stopped.mark.id
     with closing(open_folder(ReplicaConfig(node, path, ("", 0), {}), files)) as recovered:
-        # The newest records are only in the log. A start would cut them off the segments again.
+        # The newest records are only in the log. A restart would truncate them from the segments.
         apply_all(recovered)
         write_applied(recovered)
         recovered.stream_files.sync()
@@ -114,7 +114,7 @@ def rejoin(path: str, *, discards: bool = False, files: FileSystem = OS_FILES) -
     with DataFolder.open(path, node, files) as folder:
         aside, kept_bytes = folder.streams_folder + ASIDE_SUFFIX, 0
         for stream in filter(str.isdecimal, files.listdir(aside)):
-            # Both clusters may have compacted since, each to other bytes under the same name.
+            # Both clusters may have compacted since, producing different files with the same name.
             for segment in _segments(files, f"{aside}/{stream}"):
                 if not generation_of(segment) and (size := _cut_to_shared(files, segment, fence)):
                     keep_as_piece(files, folder, int(stream), segment)
@@ -138,7 +138,7 @@ def _count_unshared(recovered: Recovered, fence: Succession, files: FileSystem) 
 
 
 def _in_words(counts: Mapping[str, int], streams: Container[str]) -> Iterator[str]:
-    """Yield the count of each whole stream: one export has all its partitions."""
+    """Yield the count for each stream, summed over its partitions: one export covers them all."""
     for whole in sorted(set(map(whole_of, counts))):
         names = partitions_of(streams, whole)
         of = f" ({len(names)} partitions)" if len(names) > 1 else ""
@@ -158,7 +158,7 @@ def _batches(files: FileSystem, segment: str) -> Iterator[Batch]:
 
 
 def _cut_to_shared(files: FileSystem, segment: str, fence: Succession) -> int:
-    """Cut a segment after the sound batches that both clusters have; return its new size."""
+    """Truncate a segment after the intact batches that both clusters have; return its new size."""
     size = sum(
         each.size for each in _batches(files, segment) if fence.shares(each.index, each.term)
     )

@@ -1,8 +1,8 @@
 """How far each member's copy is behind: what would be lost if only that member were left.
 
-Every node notes when entries were committed and how far the others have got, so that a new leader
-can speak for a member that has been cut off since before its election. A node that was away
-meanwhile learns both from the leader's reports.
+Every node records when entries were committed and how far the others have replicated, so that a new
+leader can report the lag of a member that has been unreachable since before its election. A node
+that was down meanwhile learns both from the leader's reports.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from ..raft.messages import Behind, Reach
 from ..runtime import clock
 
 MARKS_MAX = 4096
-"""Number of marks at which they are thinned out; a year of them then takes about half as many."""
+"""Number of marks at which they are thinned; a year's marks then take about half as many."""
 PRECISION = 0.01
-"""Share by which thinning may make a copy seem older than it is."""
+"""Fraction by which thinning may make a copy seem older than it is."""
 LATE_S = 1.0
 """Time by which a mark has to be later than the leader's to be corrected."""
 
@@ -47,7 +47,7 @@ class FollowerLag:
         """Raft index up to which each peer was last known to have the log."""
 
     def poll(self, now: float) -> None:
-        """Note the entries that were committed and applied since the last call."""
+        """Record the entries that were committed and applied since the last call."""
         core = self._core
         if core.applied_bytes > self._bytes:
             self._marks.append(Mark(self._commit + 1, now, self._bytes))
@@ -58,7 +58,7 @@ class FollowerLag:
     def behind(self, peer: str) -> Behind | None:
         """Return what `peer` lacks; None if this node does not lead, or never learned of it.
 
-        Of a copy that is older than any member remembers, the figures are lower bounds.
+        For a copy that is older than any member remembers, the values are lower bounds.
         """
         core = self._core
         has = core.match_index(peer) or self._has.get(peer)
@@ -82,7 +82,7 @@ class FollowerLag:
         return Reach(has, self.fetched_bytes, behind)
 
     def heard(self, peer: str, reach: Reach) -> None:
-        """Take in that part of a peer's report."""
+        """Process the replication progress in a peer's report."""
         core = self._core
         self._has[peer] = reach.has_index
         self.own = reach.behind.get(core.node_id, self.own)
@@ -100,7 +100,7 @@ class FollowerLag:
         return bisect_right(self._marks, index, key=attrgetter("first_index"))
 
     def _date_back(self, told: Mark) -> None:
-        """Take a leader's mark, if this node has none for that entry or has only seen it late."""
+        """Adopt a leader's mark, if this node has none for that entry or saw the entry late."""
         count = self._marks_until(told.first_index)
         if not count or self._marks[count - 1].at > told.at + LATE_S:
             earlier = (mark._replace(at=min(mark.at, told.at)) for mark in self._marks[:count])
@@ -108,7 +108,7 @@ class FollowerLag:
 
 
 def _thinned(marks: list[Mark], now: float) -> list[Mark]:
-    """Return the marks without those that follow the one before closely, for their age."""
+    """Drop the marks that are close to their predecessor, relative to their age."""
     kept = marks[:1]
     for mark in marks[1:]:
         if mark.at - kept[-1].at > PRECISION * (now - mark.at):

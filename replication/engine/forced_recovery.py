@@ -1,11 +1,12 @@
-"""Forced recovery: a new cluster from one stopped node's data, when a majority is lost for ever or
-the data comes from a backup.
+"""Forced recovery: a new cluster from one stopped node's data, when a majority is permanently lost
+or the data comes from a backup.
 
-The log up to its end counts as committed, whoever had it. All that follows from it goes into a new
-checkpoint, which replaces the old one by a rename, as any checkpoint does: before that the folder
-belongs to the old cluster, after it to the new one. The new cluster has another id, so that no node
-with data of the old one is heard. This node alone votes in it at first; the others join with empty
-disks. Unless it is a rehearsal or made of a backup, it fences the old one (`raft/fence.py`).
+The whole log counts as committed, whether or not a majority had it. The resulting state goes into a
+new checkpoint, which replaces the old one by a rename, as any checkpoint does: before the rename
+the folder belongs to the old cluster, after it to the new one. The new cluster has a different id,
+so it refuses nodes with data of the old one. At first this node is the only voter; the others join
+with empty disks. Unless it is a rehearsal or restored from a backup, it fences the old cluster
+(`raft/fence.py`).
 """
 
 from __future__ import annotations
@@ -40,13 +41,13 @@ EVENTS = "_recoveries"
 _COPY_BYTES = 1 << 20
 _READ_BYTES = 1 << 20
 GIVEN_SINCE = 1_000_000
-"""Producer ids and leases to skip: the old cluster may have given that many after this data."""
+"""Producer ids and leases to skip: the old cluster may have issued that many after this data."""
 WRITE_BYTES = 16 << 20
 """Bytes of applied batches at which they are written to the streams' files."""
 
 
 class NotConfirmed(StorageError):
-    """The folder belongs to another cluster than the one named, or is incomplete."""
+    """The folder belongs to a cluster other than the one named, or is incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,7 +82,7 @@ def force(
     """Make the data of `node` in the folder `path` a new cluster of the nodes in `cluster`.
 
     `confirmed` is the old cluster's id. Blocks. Raises NotConfirmed, StorageError, OSError: the
-    folder is as it was then, and the same call may be made again.
+    folder is then unchanged, and the call may be repeated.
     """
     # Check first that this is a data folder: opening it for a node would make one of any folder.
     StoppedFolder.open(path, files).close()
@@ -164,9 +165,9 @@ def _bootstrap(recovered: Recovered, cluster: Mapping[str, Address], done: Recov
     succession = Succession(done.old_cluster_id or "", done.new_cluster_id, *origin)
     machine.settle(index, succeeding(members, succession if done.fences else None))
     machine.cluster_id = done.new_cluster_id
-    # Clients go on with numbers that the old cluster gave them: nobody else may get the same.
+    # Clients keep using ids that the old cluster issued: these must not be issued again.
     machine.producers.next_id += GIVEN_SINCE
-    # Every request of a worker takes a lease, but no cluster gives one each µs since 1970.
+    # Every worker request takes a lease, but no cluster has issued one per µs since 1970.
     machine.groups.skip_leases(GIVEN_SINCE, 1000 * done.timestamp)
     machine.fork(index, term, done.timestamp)
     machine.apply(index, term, memoryview(encode_commands(_event(machine, done))))
@@ -183,7 +184,7 @@ def _event(machine: StateMachine, done: Recovery) -> list[Command]:
 
 
 def _keep_copy(files: FileSystem, path: str, name: str) -> None:
-    """Copy the old checkpoint, log and node file: they turn the folder back to the old cluster."""
+    """Back up the checkpoint, log and node file, so that the recovery can be undone."""
     target = f"{path}/{name}"
     if files.exists(target):
         files.remove_folder(target)  # left by an interrupted attempt

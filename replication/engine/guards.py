@@ -1,15 +1,15 @@
-"""Conditions on a stream's records: none after an offset has a key, or matches a query.
+"""Append conditions: no record after an offset has a given key, or matches a query.
 
-Apply cannot look such things up: it only touches memory, and a secondary index is each node's own.
-The leader can, and what it finds is final: an entry is committed only behind exactly the log that
-the leader had in front of it when it proposed it. So the condition is judged when the command is
-proposed, over everything in front of it: first, with time to look at indexes and files, over what
-was applied then (`Watch.checked_to`); then, in the turn that proposes it, over what was applied
-since and over the entries under way. Apply may still take or refuse those, so if one of them has
-such a record the command waits until it is applied. `matching.py` bounds and shares that work.
+Apply cannot check these: it only touches memory, and secondary indexes are local to each node. The
+leader can, and its result is final: an entry commits only after exactly the log that preceded it
+when the leader proposed it. So a condition is checked at proposal time, against everything before
+the command, in two steps. First, with time to read indexes and files, against the records applied
+so far (`Watch.checked_to`). Then, in the turn that proposes it, against the records applied since
+and the entries in flight. Apply may still accept or refuse those entries, so if one has a matching
+record the command waits until it is applied. `matching.py` bounds and shares that work.
 
-Whatever else refuses a command before it is proposed goes the same way (`UnlessRepeat`), as what it
-repeats may be under way, too.
+Other refusals before proposal take the same path (`UnlessRepeat`), because the command may be a
+duplicate of one in flight.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ _LOOK_BYTES = 256 << 10
 class Verdict(Enum):
     HOLDS = auto()
     WAIT = auto()
-    """A command under way may break the condition, or may itself be refused."""
+    """A command in flight may violate the condition, or may itself be refused."""
     BEHIND = auto()
-    """Records in front of the command are not checked yet; no more may get in front of it."""
+    """Records before the command are not checked yet; no more may be queued ahead of it."""
     LOOK_AGAIN = auto()
     """The stream, its partitions or an index changed, or memory lacks newly applied records."""
 
@@ -69,10 +69,10 @@ class Watch:
     def __init__(self, stream: Stream) -> None:
         self.stream = stream
         self.indexes = dict(stream.indexes)
-        """The definitions by which the conditions were understood."""
+        """The index definitions with which the conditions were interpreted."""
         self.conditions: dict[Excluded, None] = {}
         self.checked_to = stream.next_offset
-        """Offset below which no record breaks a condition."""
+        """Offset below which no record violates a condition."""
         self.next_partition: str | None = None
         """Name of the first partition that does not exist, if a condition covers all of them."""
 
@@ -82,7 +82,10 @@ class Watch:
 
 
 class Guard:
-    """All conditions of one command."""
+    """All conditions of one command, and how far they have been checked.
+
+    `judge` returns HOLDS only if no applied record and no command ahead of it violates a condition.
+    """
 
     def __init__(
         self,
@@ -98,7 +101,7 @@ class Guard:
         self._machine = machine
         self._knows_all = knows_all
         self.cleared = 0
-        """Number of the last command under way that is known to break nothing."""
+        """Number of the last command in flight that is known to violate no condition."""
         self._matcher: Matcher
         self._group: Group
 
@@ -109,11 +112,11 @@ class Guard:
         self._group = matcher.join({watch.stream.id: [*watch.conditions] for watch in watches})
 
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
-        """Judge the command by the state and by `ahead`, the numbered commands after `cleared`."""
+        """Check the command against the state and `ahead`, the commands after `cleared`."""
         if not self._knows_all():
             return Verdict.WAIT  # the entries of an earlier leader are not in `ahead`
-        # Not left to apply, nor is a refused key or sequence: the commands ahead may change what
-        # apply makes of those, and it would write the records with no condition checked.
+        # Duplicates are not left to apply, nor is a refused key or sequence: the commands ahead may
+        # change how apply treats them, and it would write the records with no condition checked.
         if isinstance(repeat := self._machine.repeat_of(self._command), FirstReceipt):
             return repeat
         try:
@@ -165,7 +168,7 @@ class Guard:
         if isinstance(command, EndTransaction):
             linked = self._machine.held.asides_of(command.producer[0])
             if any(name in self.watches for name in linked):
-                return Verdict.WAIT  # only files know what it links
+                return Verdict.WAIT  # its staged records are only in files
             # Its held batches can still change, so they are matched once it is applied.
             appends = self._machine.held.appends_of(command.producer[0])
             is_watched = any(append.stream in self.watches for append in appends)
@@ -186,9 +189,10 @@ class Guard:
 
 
 class UnlessRepeat:
-    """A guard that refuses a command only once it is certain to repeat nothing.
+    """A guard that refuses a command only once it is certain not to be a duplicate.
 
-    A repeat is answered from the state and costs the log nothing: its disk may be what is short.
+    A duplicate is served from the state and writes nothing to the log, so it succeeds even when
+    disk space is low.
     """
 
     cleared = 0
@@ -201,26 +205,26 @@ class UnlessRepeat:
         *,
         knows_all: Callable[[], bool],
     ) -> None:
-        """`judge_new` returns the command's fate, as things stand by then, if it is no repeat."""
+        """`judge_new` returns the current verdict on the command, if it is not a duplicate."""
         self._command = command
         self._judge_new = judge_new
         self._machine = machine
         self._knows_all = knows_all
         self._newest: int | None = None
-        """Number of the newest command that was under way at the first judgement."""
+        """Number of the newest command that was in flight at the first check."""
 
     def join(self, matcher: Matcher) -> None:
         """Do nothing: this guard matches no records."""
 
     def judge(self, ahead: Iterator[tuple[int, Command]]) -> Verdict | FirstReceipt | Refused:
-        """Judge the command by the state and by `ahead`, the numbered commands under way."""
+        """Check the command against the state and `ahead`, the numbered commands in flight."""
         if not self._knows_all():
-            return Verdict.WAIT  # the stream may have been deleted, and made again, since
+            return Verdict.WAIT  # the stream may have been deleted and recreated since
         repeat = self._machine.repeat_of(self._command)
         if isinstance(repeat, FirstReceipt):
             return repeat
-        # The original may be under way. Wait only for those that were ahead at first, or a busy
-        # leader would never decide.
+        # The original may be in flight. Wait only for the commands that were ahead at first, or a
+        # busy leader would never decide.
         if may_be_repeat(self._command):
             numbers = [number for number, _ in ahead]
             if self._newest is None:
@@ -240,7 +244,7 @@ def condition_failed(stream: str, offset: int, part_index: int | None) -> Refuse
 
 
 def unproven(detail: str, part_index: int | None, **facts: int | str) -> Refused:
-    """Return the refusal of a condition that no record breaks, but that cannot be proved.
+    """Return the refusal of a condition that no record violates, but that cannot be proved.
 
     `actual` is -1: released clients take an offset for proof that an earlier attempt fails too.
     """

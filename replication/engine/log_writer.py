@@ -1,9 +1,8 @@
 """The log writer: flushes the write-ahead log, and reads back entries that have left memory.
 
-One flush is under way at a time: what is written meanwhile waits for the next one. The event loop
-waits for a small one where the disk answers quickly: to do something else and come back would take
-longer. A larger one, or any on a slow disk or beside other entries under way, runs on the log's own
-thread.
+One flush runs at a time, on the log's own thread; later writes wait for the next one. The event
+loop blocks for a small flush on a fast disk, because switching to other work and back would take
+longer. It does not block for a larger flush, on a slow disk, or while other entries are in flight.
 """
 
 from __future__ import annotations
@@ -31,6 +30,12 @@ LOAD_BYTES = 1 << 20
 
 
 class LogWriter:
+    """Runs the write-ahead log's flushes, and loads entries that are no longer in memory.
+
+    At most one flush runs at a time. Raft counts entries as durable, and the gate releases
+    messages, only after their flush has ended. A failed write or fsync stops the node.
+    """
+
     def __init__(
         self,
         context: WorkContext,
@@ -71,7 +76,7 @@ class LogWriter:
         """Return whether the event loop waits for a flush of `size` bytes."""
         return (
             size <= SMALL_BYTES
-            # With more entries under way, a leader has requests and answers to read meanwhile.
+            # With more entries in flight, a leader has requests and responses to read meanwhile.
             and not self._core.has_many_waiting
             and self._runtime.may_wait(self._write_s)
         )
@@ -109,7 +114,7 @@ class LogWriter:
         self.is_flushing = False
         done.result()  # a failed write or fsync raises here, and ends the node
         self._write_s += (flush.write_s - self._write_s) / 8
-        # The mark's own flush must not call for another mark.
+        # The mark's own flush must not trigger another mark.
         if flush.lsn > self._marked_lsn:
             self.mark_durable_at = clock.now() + MARK_DURABLE_S
         self._wal.end_flush(flush)
@@ -119,7 +124,7 @@ class LogWriter:
         self._gate.release()
 
     def mark_durable(self) -> None:
-        """Mark the log so far as durable, lest rot at its end be taken for a torn write."""
+        """Mark the log as durable, so that corruption at its end is not taken for a torn write."""
         self.mark_durable_at = float("inf")
         self._wal.vouch()
         self._marked_lsn = self._wal.lsn

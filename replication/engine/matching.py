@@ -70,7 +70,7 @@ class Excluded:
 
 
 Matches: TypeAlias = Mapping[Excluded, int | Exception]
-"""The conditions that a batch breaks, each with the first matching offset, or with the error that
+"""The conditions that a batch violates, each with the first matching offset, or with the error that
 kept it from being checked.
 """
 
@@ -136,7 +136,7 @@ def _first(
     records: Sequence[StoredRecord],
     offsets: Mapping[int, Mapping[Value, set[int]]],
 ) -> int | None:
-    """Return the first offset that breaks the condition; `offsets` are by source and value."""
+    """Return the first offset that violates the condition; `offsets` are by source and value."""
     matching: set[int] = set()
     for item in condition.query.items:
         common: set[int] | None = None
@@ -158,7 +158,7 @@ class Group:
 
 
 class Matcher:
-    """The matching of one engine. Its methods return None if they have to be called again later."""
+    """The matcher of one engine. Its methods return None if they must be called again later."""
 
     def __init__(self, jobs: Jobs) -> None:
         self._jobs = jobs

@@ -46,10 +46,10 @@ class Recovered(NamedTuple):
 def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
     """Lock and open the data folder. Blocks; raises StorageError or OSError.
 
-    Entries after the checkpoint are applied again once a leader says that they are committed.
+    Entries after the checkpoint are applied again once a leader confirms that they are committed.
 
-    A damaged folder is set aside if there are peers to fetch it from: the node comes back as one
-    with an empty disk, under another disk id, and so does not vote on what it lost.
+    A damaged folder is set aside if there are peers to fetch it from: the node restarts with an
+    empty disk and a new disk id, and so does not vote on what it lost.
     """
     try:
         recovered = open_folder(config, files)
@@ -72,7 +72,7 @@ def recover(config: ReplicaConfig, files: FileSystem) -> Recovered:
 
 
 def open_folder(config: ReplicaConfig, files: FileSystem) -> Recovered:
-    """Do what `recover` does, but raise Damaged, set nothing aside, and compare no members."""
+    """Like `recover`, but raise Damaged, set nothing aside, and do not compare members."""
     with ExitStack() as opened:
         folder = opened.enter_context(DataFolder.open(config.data, config.id, files=files))
         streams = opened.enter_context(StreamFiles(folder, files))
@@ -125,7 +125,7 @@ def _recover(
 
 
 def _check_log_is_there(folder: DataFolder, files: FileSystem) -> None:
-    """Raise Damaged if a cluster's node has no log: it has lost its votes and promises."""
+    """Raise Damaged if a cluster's node has no log: it has lost its votes and entries."""
     took_part = folder.cluster_id is not None and not folder.is_repairing
     if took_part and not list_segments(files, folder.wal_folder):
         raise Damaged(folder.wal_folder, 0, "the write-ahead log is missing")

@@ -25,14 +25,14 @@ TELL_S = 1.0
 SILENT_S = 3.0
 """Time without a report after which a node is silent."""
 LEADERLESS_S = 5.0
-"""Time without a leader after which this node's list of members may lack all who could lead."""
+"""Time without a leader after which this node's list of members may miss every possible leader."""
 STEADY = 8
 """Smoothing of round trips: a new one has the weight 1 / STEADY."""
 
 
 @dataclass(slots=True)
 class Heard:
-    """The latest news of one peer."""
+    """The latest information from one peer."""
 
     at: float
     """Time of its last report or hello; infinity for builds that send no reports."""
@@ -42,6 +42,12 @@ class Heard:
 
 
 class Reports:
+    """Sends this node's health report, and keeps the latest report and round trip of each peer.
+
+    Passes what reports carry on to the clocks, the follower lag and the member list. Nothing here
+    is replicated or stored. Peers below feature level 2 get no reports and never count as silent.
+    """
+
     def __init__(
         self,
         core: RaftCore,
@@ -68,7 +74,7 @@ class Reports:
     # ---- queries
 
     def is_heard(self, peer: str) -> bool:
-        """Tell whether `peer` is connected and not silent."""
+        """Return whether `peer` is connected and not silent."""
         heard = self._heard.get(peer)
         is_silent = heard is None or heard.at <= clock.now() - SILENT_S
         return self._core.is_connected(peer) and not is_silent
@@ -91,7 +97,7 @@ class Reports:
         return None if round_trip_s is None else round(round_trip_s * 1000, 3)
 
     def distances(self) -> dict[str, Distant]:
-        """Return the peers that are heard and have answered a report, by id."""
+        """Return the peers that are not silent and have echoed a report, by id."""
         return {
             peer: Distant(heard.round_trip_s_min, heard.report.reach)
             for peer, heard in sorted(self._heard.items())
@@ -117,7 +123,7 @@ class Reports:
     # ---- the exchange of reports
 
     def introduced(self, peer: str, hello: Hello) -> None:
-        """Note a peer's hello, and send it a first report."""
+        """Record a peer's hello, and send it a first report."""
         # Builds below feature level 2 send no reports, so they never count as silent.
         self._heard[peer] = Heard(clock.now() if hello.level >= levels.HEALTH_REPORTS else math.inf)
         self.tell(peer)
@@ -156,7 +162,7 @@ class Reports:
                 self.tell(peer)  # both know the round trip before either fetches a snapshot
 
     def hurry(self) -> None:
-        """Have the next poll send the reports."""
+        """Make the next poll send the reports."""
         self._tell_at = float("-inf")
 
     def poll(self, now: float) -> None:

@@ -1,4 +1,4 @@
-"""The answer of `GET /v1/cluster`, and the health that each node reports for it.
+"""The response of `GET /v1/cluster`, and the health that each node reports for it.
 
 A new field is declared here, filled in `api/status.py` (a node's health: `engine/reports.py`),
 and added to `client/models/cluster.py`. Health is declared in `Health` and in `NodeStatus`, under
@@ -43,8 +43,8 @@ class Health(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """One member, as the answering node sees it. The fields from `uptime_ms` to `settings` are null
-    if the member is silent, or runs a build that does not report them.
+    """One member, as the responding node sees it. The fields from `uptime_ms` to `settings` are
+    null if the member is silent, or runs a build that does not report them.
     """
 
     id: str
@@ -56,19 +56,19 @@ class NodeStatus:
     role: str
     """`voter` or `learner`."""
     state: str
-    """`leader`, `follower`, `candidate`, or `unknown` if the answering node cannot tell."""
+    """`leader`, `follower`, `candidate`, or `unknown` if the responding node cannot tell."""
     match_index: int | None
     """Raft index of the newest entry known to be on the node's disk."""
     connected: bool
-    """True if the answering node hears from it; false also for one that hangs or is frozen."""
+    """True if the responding node hears from it; false also if it hangs or is frozen."""
     last_seen_ms: int | None
     """Time since the node was last heard from."""
     clock_offset_ms: int | None
-    """Lead of the node's wall clock over the majority's; null if it was not heard from lately."""
+    """How far the node's wall clock is ahead of the majority's; null if not heard from recently."""
     version: str | None
     """Version of the node's build; null until it is heard from, or if its build reports none."""
     drained: bool
-    """True if the node leaves leadership to others."""
+    """True if the node is drained, and so leads only when no other node can."""
     uptime_ms: int | None
     """Time since the node's process started."""
     disk_free_bytes: int | None
@@ -78,25 +78,26 @@ class NodeStatus:
     fsync_p99_ms: float | None
     """99th percentile of recent fsyncs of the write-ahead log; null if nothing was written."""
     round_trip_ms: float | None
-    """Round-trip time between the answering node and this one."""
+    """Round-trip time between the responding node and this one."""
     disk_is_short: bool | None
-    """True if space is low: appends are refused while a majority, or the leader, says so."""
+    """True if space is low: appends are refused while that holds for the leader or a majority."""
     disk_full_in_ms: int | None
     """Time until `disk_is_short`, if the disk keeps filling as it did in each of the last six
     hours, or on each of the last three days; null if it did not.
     """
     damaged_places: int | None
-    """Number of damaged places in the node's files that are being repaired."""
+    """Number of damaged ranges in the node's files that are being repaired."""
     file_limit: int | None
     """Number of files that the node's process may open."""
     settings: dict[str, int] | None
     """Node settings that should be equal on all nodes, by name; in ms or bytes."""
     behind_ms: int | None = None
-    """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader knows it
-    of the others, also of a silent one. A follower knows its own, from the leader's last report.
+    """Age of the oldest committed entry that the node lacks; 0 if it has all. The leader reports it
+    for all other nodes, even unreachable ones. A follower knows its own, from the leader's last
+    report.
     """
     behind_bytes: int | None = None
-    """Size of the committed entries that the node lacks; known like `behind_ms`."""
+    """Size of the committed entries that the node lacks; available like `behind_ms`."""
     open_files: int | None = None
     """Number of files and sockets that the node's process has open."""
 
@@ -105,34 +106,34 @@ class NodeStatus:
 class ClusterStatus:
     cluster_id: str | None
     node: str
-    """Id of the answering node."""
+    """Id of the responding node."""
     leader: str | None
-    """Id of the leader, as far as the answering node knows."""
+    """Id of the leader, as far as the responding node knows."""
     term: int
     commit_index: int
     applied_index: int
-    """Raft index of the newest entry that the answering node has applied."""
+    """Raft index of the newest entry that the responding node has applied."""
     feature_level: int
-    """Feature level that all members understand."""
+    """Feature level that all members support."""
     nodes: list[NodeStatus]
     """All members."""
     waits_for: dict[str, str]
     """Missing nodes that an election needs, each with its problem; empty if there is a leader."""
     newest_backup_at: int | None = None
-    """Time at which the newest backup was noted, ms since the epoch; null: there was none."""
+    """Time at which the newest backup was recorded, ms since the epoch; null if there was none."""
     oldest_record_at: int | None = None
     """Append time of the oldest record in the 100 oldest streams, ms since the epoch."""
     limits: list[LimitUse] = field(default_factory=list)
     """Limits of which 80 % or more is used; see the [table of limits](limits.md)."""
     certificate_fault: str | None = None
-    """Reason that the answering node cannot use the TLS files on its disk; null if it can."""
+    """Reason that the responding node cannot use the TLS files on its disk; null if it can."""
     fenced_by: str | None = None
-    """Id of the cluster that has replaced this one, if the answering node is fenced."""
+    """Id of the cluster that has replaced this one, if the responding node is fenced."""
     replaces: list[str] = field(default_factory=list)
     """Ids of the clusters that this one has replaced by forced recovery, and fences."""
     other_clusters: dict[str, str] = field(default_factory=dict)
-    """Members and former members that now call as nodes of another cluster, each with its id."""
+    """Members and former members that now connect as nodes of another cluster, each with its id."""
     removed_jobs: list[RemovedJobs] = field(default_factory=list)
-    """Unfinished jobs that the answering node saw removed within the last hour."""
+    """Unfinished jobs that the responding node saw removed within the last hour."""
     old_copies: dict[str, str] = field(default_factory=dict)
-    """Copies of data that the answering node has kept for over a day: the reason, by path."""
+    """Copies of data that the responding node has kept for over a day: the reason, by path."""

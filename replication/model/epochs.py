@@ -2,12 +2,12 @@
 
 A consumer's position is an offset and the epoch of the record before it. It asks where that epoch
 ended whenever it hears of a higher one, and it ignores a leader with a lower one. So the epochs of
-a name may only rise, also when its stream or its whole cluster is made anew, or restored.
+a name may only rise, also when its stream or its whole cluster is recreated or restored.
 
 - A stream's first epoch is the number of seconds from 2025 to its creation, and each Raft term
   adds one. That is above the epochs of any earlier cluster with less than an election a second.
-- A restore or a forced recovery is a *fork*: the old cluster may have gone on beyond this data. The
-  epochs jump to the clock there, and so pass those that the old cluster gave.
+- A restore or a forced recovery is a *fork*: the old cluster may have continued beyond this data.
+  The epochs jump to the clock there, and so pass those that the old cluster issued.
 - A stream from feature level 5 has the Raft term as its epoch, until a fork.
 """
 
@@ -77,7 +77,7 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return UNSET < epoch < self.first
 
     def end_of(self, epoch: int, term: int, offsets: range) -> tuple[int, int] | None:
-        """Return the newest epoch up to `epoch` and the offset behind it; None for a future one.
+        """Return the newest epoch up to `epoch` and its end offset; None for a future one.
 
         `offsets` are those that the stream keeps in the current `term`. As in Kafka, an epoch from
         before the stream ends at the first of them.
@@ -94,7 +94,7 @@ class Epochs(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return epoch, end
 
     def is_foreign(self, epoch: int, offset: int, term: int, log_start_offset: int) -> bool:
-        """Return whether the position lies behind other records than the stream's, in `term`.
+        """Return whether the position follows records that are not this stream's, in `term`.
 
         An election does not count: some clients commit with one epoch for as long as they run.
         """

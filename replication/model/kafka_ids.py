@@ -7,9 +7,9 @@ from typing import Final
 from xxhash import xxh3_64_intdigest
 
 KAFKA_IDS: Final = 2**51
-"""The lowest id that tells of its cluster. All stay below 2**53, which JSON keeps exactly."""
+"""The lowest id that is specific to a cluster. All stay below 2**53, which JSON keeps exactly."""
 KAFKA_SEQUENCES: Final = 2**31
-"""Number of sequences of a Kafka producer; behind the last it goes on with 0."""
+"""Number of sequences of a Kafka producer; after the last it wraps around to 0."""
 
 
 def kafka_base(cluster_id: str | None) -> int:

@@ -1,10 +1,10 @@
 """Every limit of the replicated state: its size, its effect and its remedy.
 
-One table, `LIMITS`. Refusals take their words from it, and so do `cute doctor`, the metrics, the
-log and `docs/reference/limits.md`: operators are warned before a limit stops anybody.
+Error messages, `cute doctor`, the metrics, the log and `docs/reference/limits.md` all take their
+text from `LIMITS`, so that operators are warned before a limit is reached.
 
-Some tables refuse nothing: when they are full they forget the oldest, sooner than they promise. Of
-these the last ten minutes count. At the limit, what is ten minutes old is forgotten.
+Some tables refuse nothing: when full, they evict the oldest entries earlier than promised. Their
+use counts the last ten minutes, so at the limit entries are evicted after ten minutes.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from ..errors import LimitReached, Refused
 from .partitions import PARTITIONS_MAX
 
 NEAR: Final = 0.8
-"""Share of a limit from which operators are warned."""
+"""Fraction of a limit from which operators are warned."""
 
 
 Owner: TypeAlias = Mapping[str, str]
-"""The fullest owner, where each has a limit of its own: `{"stream": "orders"}`."""
+"""The owner with the highest use, for a per-owner limit: `{"stream": "orders"}`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +34,7 @@ class Limit:
     """The effect of reaching the limit, in words."""
     remedy: str
     most_before: int | None = None
-    """The limit below feature level 6, if it was another."""
+    """The limit below feature level 6, if it differs."""
 
     def most_at(self, feature_level: int) -> int:
         return self.most if feature_level >= levels.HIGHER_LIMITS else self.most_before or self.most
@@ -50,7 +50,7 @@ class LimitUse:
     limit: int
     """The highest count allowed."""
     owner: dict[str, str]
-    """The fullest owner, where each has a limit of its own: `stream`, `group`, `producer`."""
+    """The owner with the highest use, for a per-owner limit: `stream`, `group`, `producer`."""
     detail: str
     """The limit in words, and its remedy; empty while less than 80 % of it is used."""
 
@@ -58,7 +58,7 @@ class LimitUse:
 def refusal(
     name: str, feature_level: int, owner: Owner, kind: type[Refused] = LimitReached
 ) -> Refused:
-    """Return the error that refuses to go beyond the limit `name`."""
+    """Return the error for exceeding the limit `name`."""
     limit = LIMITS[name]
     most = limit.most_at(feature_level)
     detail = f"reached the limit of {most:,} {limit.things.format_map(owner)}"

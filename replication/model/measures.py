@@ -110,7 +110,7 @@ class DamagedPlace:
 
 @dataclass(frozen=True, slots=True)
 class Vitals:
-    """A replica's current figures for operators, besides its `ClusterStatus`."""
+    """A replica's current metrics, besides its `ClusterStatus`."""
 
     measures: Measures
     wal_pending_bytes: int
@@ -122,18 +122,18 @@ class Vitals:
     disk_is_short: bool
     disk_is_full: bool
     disk_full_in_ms: int | None
-    """Time until space is short, if the disk keeps filling as it has for hours; else None."""
+    """Time until space is low, if the disk keeps filling as it has for hours; else None."""
     stream_count: int
     record_count: int
     """Number of records ever appended to the streams, removed ones included."""
     stream_bytes: int
     damaged_places: int
     unrepaired_places: int
-    """Number of damaged places for which no other node has had a good copy so far."""
+    """Number of damaged ranges for which no other node has had a good copy so far."""
     cached_bytes: int
     """Bytes of batches kept in memory for readers."""
     cache_hits: int
-    """Number of batch reads answered from memory."""
+    """Number of batch reads served from memory."""
     cache_misses: int
     """Number of batch reads that went to a file."""
     is_compacting: bool

@@ -1,4 +1,4 @@
-"""Jobs that are not done, as people see them."""
+"""Unfinished jobs, as reported to users."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ class JobCounts:
     """Counts of a group's open jobs: records that workers have reached and not done."""
 
     free: int
-    """Jobs that are due and that no worker has."""
+    """Jobs that are due and that no worker holds."""
     taken: int
-    """Jobs that a worker has."""
+    """Jobs that a worker holds."""
     delayed: int
     """Jobs that are not due yet, at first or after a failure."""
     blocked: int
@@ -25,12 +25,12 @@ class JobInfo:
 
     offset: int
     state: str
-    """`taken`, by a worker; `delayed`; `blocked`: an earlier one of its key is not done; `free`."""
+    """`taken` by a worker; `delayed`; `blocked` by an earlier job with its key; or `free`."""
     attempts: int
-    """Number of times that it was handed out to be tried."""
+    """Number of attempts so far."""
     member: str | None
-    """The worker that has the job, or had it last."""
+    """The worker that holds the job, or held it last."""
     free_in_ms: int
     """Time until the worker's lease or the job's delay ends."""
     taken_at: int | None
-    """Time at which its worker took it, ms since the epoch; null if nobody has it."""
+    """Time at which its worker took it, ms since the epoch; null if no worker holds it."""

@@ -1,8 +1,8 @@
-"""Streams of several partitions, which Kafka's clients share out among consumers.
+"""Streams of several partitions, which Kafka's clients distribute among consumers.
 
-Each partition is a stream. The first has the name of the whole, `orders`, the others have their
-number behind it: `orders@1`, `orders@2`. They are made, altered and deleted together, and nothing
-else can have such a name.
+Each partition is a stream. The first has the plain name, `orders`; the others have their number as
+a suffix: `orders@1`, `orders@2`. They are created, altered and deleted together, and nothing else
+can have such a name.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Patterns that choose streams, such as `orders-*,stock`.
+"""Patterns that select streams, such as `orders-*,stock`.
 
-`*` stands for any characters. A stream's partitions go with it, unless a pattern names partitions
-itself: `orders@2`, and `orders@0` for the first. The system's streams are chosen only by a pattern
-that begins with `_`.
+`*` stands for any characters. A stream's partitions are included, unless a pattern names partitions
+itself: `orders@2`, and `orders@0` for the first. The system's streams are selected only by a
+pattern that begins with `_`.
 
-A group's position in the one order of some streams is kept under their patterns with `@` in front,
-`@orders-*,stock`, which is the name of no stream.
+A group's position in the global order of some streams is kept under their patterns with `@` in
+front, `@orders-*,stock`, which is never a stream's name.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ ORDER_MARK: Final = "@"
 
 class Patterns:
     def __init__(self, text: str) -> None:
-        """Take patterns that are separated by commas."""
+        """Parse comma-separated patterns."""
         self.text = text
         given = text.split(",")
         self.names = frozenset(each for each in given if "*" not in each)
@@ -46,5 +46,5 @@ patterns_of = lru_cache(64)(Patterns)
 
 
 def is_order(name: str) -> bool:
-    """Return whether the name in a group's position stands for the one order of some streams."""
+    """Return whether the name in a group's position refers to the global order of some streams."""
     return name.startswith(ORDER_MARK)

@@ -1,4 +1,4 @@
-"""Rosters: the members of Kafka's consumer groups, as the replicated state keeps them."""
+"""Kafka consumer group metadata (*rosters*), as kept in the replicated state."""
 
 from __future__ import annotations
 
@@ -36,15 +36,15 @@ class MemberRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Roster(msgspec.Struct, frozen=True, array_like=True):
-    """A group as its last completed rebalance left it, without the members that went since."""
+    """A group after its last completed rebalance, without the members that have left since."""
 
     generation: int = 0
     protocol_type: str = ""
     protocol: str | None = None
     leader: str | None = None
-    """Id of the member that assigned."""
+    """Id of the member that computed the assignment."""
     is_stable: bool = True
-    """False if a rebalance is due, because a member went or came back changed."""
+    """False if a rebalance is due, because a member left or rejoined with changes."""
     members: Mapping[str, MemberRow] = {}
     """The members by id. Never changed in place, so that a snapshot may share it."""
 

@@ -1,4 +1,4 @@
-"""Values that cross the border between the front end and the replication layer."""
+"""Values passed between the front end and the replication layer."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class ProducerStamp(msgspec.Struct, frozen=True):
 
 
 class AskedTerm(msgspec.Struct, frozen=True):
-    """A term of a query as a client gave it: a secondary index has one of these values."""
+    """A query term as the client sent it: a secondary index has one of these values."""
 
     index: str | None
     """Name of the secondary index; None for the key."""
@@ -59,7 +59,7 @@ class NoRecord:
 
 
 class Append(msgspec.Struct, frozen=True):
-    """One atomic batch on its way into a stream."""
+    """One atomic batch to be appended to a stream."""
 
     stream: str
     body: bytes
@@ -97,7 +97,7 @@ class Receipt:
     index: int
     duplicate: bool
     id: str | None
-    """Id of the stream; null for a repeated transaction that an older build carried out."""
+    """Id of the stream; null for a duplicate of a transaction that an older build applied."""
     durability: str = "quorum"
     """`quorum`: the batch is on the disks of a majority."""
 
@@ -117,7 +117,7 @@ class StreamInfo:
     last_timestamp: int | None
     """Timestamp of the newest record, ms since the epoch; null if there never was one."""
     partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
-    """Names of the partitions, if there are several; the other fields describe the one asked for.
+    """Names of the partitions, if there are several; the other fields describe the requested one.
     """
 
 
@@ -179,7 +179,7 @@ class LeaseInfo:
     member: str
     """Name of the lease's holder."""
     expires_in_ms: int
-    """Time left by the answering node's clock; 0 if expired, so that the next to ask gets it."""
+    """Time left by the responding node's clock; 0 if expired, so that the next request gets it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -203,9 +203,9 @@ class GroupPosition:
     lease: LeaseInfo | None
     """The lease whose holder alone may commit; null if anybody may."""
     index: int
-    """Raft index that the answering node has applied."""
+    """Raft index that the responding node has applied."""
     metadata: str = ""
-    """Text that came with the commit; Kafka's clients and readers of the one order send one."""
+    """Text stored with the commit; Kafka's clients and readers of the global order send one."""
     leader_epoch: int | None = None
     """Leader epoch of the record before `offset`; only Kafka's clients send one."""
     jobs: JobCounts | None = None
@@ -274,7 +274,7 @@ class JobsWork:
 
 @dataclass(frozen=True, slots=True)
 class TakenJobs:
-    """The answer to a worker's request: its new jobs, and those that it lost."""
+    """The response to a worker's request: its new jobs, and those that it lost."""
 
     group: str
     stream: str
@@ -291,12 +291,12 @@ class TakenJobs:
     term: int
     index: int
     suspects: list[int] | None = None
-    """Offsets of the new jobs with which a worker once fell silent; None below feature level 6."""
+    """Offsets of the new jobs that a worker held when it went silent; None below level 6."""
 
 
 @dataclass(frozen=True, slots=True)
 class Transaction:
-    """Appends, commits and jobs that happen all or not at all."""
+    """Appends, commits and jobs that are applied atomically."""
 
     appends: list[Append]
     """The batches. Their own `idempotency_key` is ignored: the transaction has one."""
@@ -322,7 +322,7 @@ class TransactionReceipt:
 
 @dataclass(frozen=True, slots=True)
 class ReadResult:
-    """Whole batches that cover the range asked for: the first may begin before `offset`."""
+    """Whole batches that cover the requested range: the first may begin before `offset`."""
 
     id: str
     """Id of the stream."""
@@ -330,7 +330,7 @@ class ReadResult:
     log_start_offset: int
     high_watermark: int
     index: int
-    """Raft index that this node had applied when it answered the read."""
+    """Raft index that this node had applied when it served the read."""
     term: int
     lag_ms: int
     """Milliseconds since this node last heard from the leader; 0 on the leader."""

@@ -1,1 +1,1 @@
-"""Raft: elections, the log and its commit index. The only folder that knows pysyncobj."""
+"""Raft: elections, the log and its commit index. The only package that uses pysyncobj."""

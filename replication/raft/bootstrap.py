@@ -1,14 +1,14 @@
-"""The votes that a node needs to lead, and the nodes that it still waits for.
+"""The votes that a node needs to become leader, and the nodes that it still waits for.
 
-Once the log names the members, a majority of the voters elects. To bootstrap a new cluster takes
-*all* nodes that the settings name, each with an empty disk. A majority of empty disks would not do:
-they may have replaced those of a cluster whose data the others still have.
+Once the log names the members, a majority of the voters elects. Bootstrapping a new cluster
+requires *all* configured nodes, each with an empty disk. A majority of empty disks is not enough:
+they may have replaced the disks of a cluster whose data the other nodes still have.
 
 An operator who knows that a node is lost can bootstrap without it (`go_without`), unless a
 connected node has data.
 
-A node that starts gives the learners a moment to answer before it stands: one of them may have
-become the cluster that replaces this one (`fence.py`), and a far site answers later than voters do.
+A starting node waits briefly for the learners before it campaigns: one of them may have become the
+cluster that replaces this one (`fence.py`), and a remote site responds later than the voters.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from .members import Member, Members
 from .messages import Hello
 
 LEARNERS_S = 2.0
-"""Time after its start for which a node waits for silent learners before it stands."""
+"""Time after its start for which a node waits for silent learners before it campaigns."""
 
 
 class Bootstrap:
@@ -59,14 +59,14 @@ class Bootstrap:
         return is_active and (members.is_known or self.may_vote(None))
 
     def awaits_learners(self) -> bool:
-        """Return whether this node has just started, and a learner with data has yet to call."""
+        """Return whether this node has just started, and a learner with data has yet to connect."""
         return clock.now() < self._learners_until and any(
             not member.is_voter and member.disk_id is not None and member.id not in self._hellos
             for member in self._members.newest.members
         )
 
     def has_leader(self) -> None:
-        """Note that a leader was heard: it has asked the learners already."""
+        """Record that a leader was heard from: it has already contacted the learners."""
         self._learners_until = float("-inf")
 
     def with_data(self) -> list[str]:

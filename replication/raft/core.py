@@ -2,7 +2,7 @@
 
 pysyncobj 0.3.17 loses acknowledged writes in seven ways (`replication/DESIGN.md` names them).
 `Elections` keeps its election skeleton; `Following`, `Leading` and `RaftCore` replace the rest:
-appending, acknowledging, applying, reading. None of them does I/O or knows an event loop: messages
+appending, acknowledging, applying, reading. None of them does I/O or uses an event loop: messages
 come in through `receive`, go out through the gate, time passes through `tick`, and the same code
 runs in a simulator.
 
@@ -12,12 +12,13 @@ Invariants:
   counts only after its own fsync: a follower's match index is capped by the leader's durable index.
 - Only an entry whose term differs is truncated, never one at or below the commit index: that stops
   the node.
-- The commit index moves only to what the message at hand has verified.
+- The commit index moves only to what the current message has verified.
 - Replies carry the term and echo the sequence; those of another term are ignored.
 - A voter counts once, and only if it is a member by the newest config in the log (`members.py`).
-- One voter changes at a time, the change before and this term's no-op applied; never the leader.
-- A fenced node takes no message, and commits nothing more (`fence.py`).
-- Apply never passes the durable index; a client hears of an entry after it was applied.
+- One voter changes at a time, never the leader, and only after the previous change and this term's
+  no-op are applied.
+- A fenced node ignores all messages, and commits nothing more (`fence.py`).
+- Apply never passes the durable index; a client gets its response only after the entry is applied.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ logger = logging.getLogger(__name__)
 CAUGHT_UP_BYTES = 256 << 10
 """Bytes of log that a node may lack and still be promoted to voter, or succeed the leader."""
 COMMIT_NOTICE_S = 0.001
-"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index for free."""
+"""Delay of a `CommitNotice`: an AppendEntries sent meanwhile carries the commit index anyway."""
 
 
 class Proposal(Protocol):
@@ -57,6 +58,14 @@ class Proposal(Protocol):
 
 
 class RaftCore(Leading):
+    """A complete Raft node: the roles, plus proposals, reads, membership and leadership transfer.
+
+    Owns the proposals that wait to be applied and the transfer in progress. Each proposal is
+    resolved exactly once: with its result after apply, or as unknown when leadership is lost. No
+    proposal is accepted during a transfer. It does no I/O and keeps the invariants in the module
+    docstring.
+    """
+
     def __init__(
         self,
         members: Members,
@@ -86,7 +95,7 @@ class RaftCore(Leading):
 
     @property
     def is_handing_over(self) -> bool:
-        """True during a hand-over: no proposals are taken, so that the successor can catch up."""
+        """True during a leadership transfer: proposals stop so that the successor can catch up."""
         return self._handing_over is not None
 
     def propose(self, command: bytes, proposal: Proposal) -> int:
@@ -101,11 +110,11 @@ class RaftCore(Leading):
 
     @property
     def has_many_waiting(self) -> bool:
-        """True if more than one entry proposed here is under way."""
+        """True if more than one entry proposed here is in flight."""
         return len(self._waiting) > 1
 
     def read_index(self, answer: Callable[[int | None], None]) -> None:
-        """Answer with a Raft index that covers all acknowledged writes; None if not the leader."""
+        """Call `answer` with a Raft index covering all acknowledged writes; None if not leader."""
         if not self.is_leader or self._noop_index is None:
             answer(None)
             return
@@ -115,9 +124,10 @@ class RaftCore(Leading):
         self._kick = True
 
     def hand_over(self, peer: str | None = None) -> bool:
-        """Stop taking proposals, and pass leadership on once the target has the whole log.
+        """Stop accepting proposals, and transfer leadership once the target has the whole log.
 
-        The target is `peer`, else the most advanced follower, a drained one last. False: no target.
+        The target is `peer`, else the most advanced follower, preferring one that is not drained.
+        Returns False if there is no target.
         """
         candidates = [node for node in self._counted & self._connected if peer in (None, node.id)]
         if not self.is_leader or not candidates:
@@ -130,7 +140,7 @@ class RaftCore(Leading):
         return True
 
     def successor(self) -> str | None:
-        """Return the best follower to lead at once: caught up, with disk room, not drained."""
+        """Return the best follower to lead at once: caught up, with disk space, not drained."""
         fit = [
             (self._progress[node].acked, node.id)
             for node in self._counted & self._connected
@@ -166,7 +176,7 @@ class RaftCore(Leading):
         is_new = self._disk_ids.get(peer) != disk_id
         super().introduced(peer, disk_id)
         if is_new and self._progress.pop(self._node(peer), None) is not None:
-            # What another disk acknowledged says nothing of this one.
+            # Acknowledgements from the peer's previous disk do not apply to this one.
             self._lead_members()
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
@@ -190,7 +200,7 @@ class RaftCore(Leading):
         logger.log(
             logging.INFO if is_planned else logging.WARNING, event, extra={"term": self._term}
         )
-        # Not now: a leader that was frozen finds out long after another one has taken over.
+        # Not the current time: a frozen leader finds out long after another has taken over.
         answers = sorted([clock.now(), *(self._responded.get(node, 0.0) for node in self._others)])
         self._led_at = max(self._led_at, answers[(len(answers) - 1) // 2])
         self._handing_over = self._notice_at = None
@@ -224,7 +234,7 @@ class RaftCore(Leading):
         self._append_config(config)
 
     def _has_majority(self, config: Config) -> bool:
-        """Return whether enough of the voters in `config` have answered lately to commit."""
+        """Return whether enough of the voters in `config` have responded recently to commit."""
         horizon = clock.now() - self.timing.check_quorum_s
         voters = config.voters()
         alive = {node.id for node in self._counted if self._responded[node] > horizon}
@@ -245,7 +255,7 @@ class RaftCore(Leading):
             self._lead_members()
 
     def _lead_members(self) -> None:
-        """Keep a Progress for every other member, and for nobody else."""
+        """Keep a Progress for exactly the other members."""
         targets = self._others | self._learners
         for node in targets - set(self._progress):
             self._progress[node] = Progress()
@@ -270,12 +280,12 @@ class RaftCore(Leading):
         return missing <= CAUGHT_UP_BYTES
 
     def _is_needed(self, node: Node) -> bool:
-        """Return whether appends wait for `node`, as they also do for a hand-over's target."""
+        """Return whether appends wait for `node`, as they also do for a transfer's target."""
         is_target = self._handing_over is not None and self._handing_over.target == node
         return is_target or super()._is_needed(node)
 
     def _may_be_promoted(self, peer: str) -> bool:
-        """Return whether a learner has caught up, or keeps up: a far one always lacks bytes."""
+        """Return whether a learner has caught up, or keeps up: a remote one always lags."""
         if self._is_caught_up(peer):
             return True
         progress = self._progress.get(self._node(peer))
@@ -327,12 +337,12 @@ class RaftCore(Leading):
     """Run the timers that are due, and act on the messages since the last tick."""
 
     def _retire(self) -> None:
-        """Stop leading, following and serving: the new cluster has other records at our offsets."""
+        """Stop leading, following and serving: the new cluster's records differ from ours."""
         self._SyncObj__setState(FOLLOWER)
         self._leader, self.synced = None, False
 
     def _is_stock_tick_due(self) -> bool:
-        """Return whether pysyncobj has timers, votes, commits or apply to do; seldom so."""
+        """Return whether pysyncobj has timers, votes, commits or apply to do; usually not."""
         if super().has_work():
             return True
         if self.is_leader:

@@ -1,20 +1,19 @@
 """Leader election: pysyncobj's skeleton, made safe and stable.
 
-Stock code (pysyncobj's own) runs the election timer, grants and counts votes, keeps term and vote,
-sends a leader without a majority back to follower. Added here, at the places where it asks or is
-told:
+Upstream code (pysyncobj's own) runs the election timer, grants and counts votes, keeps term and
+vote, and makes a leader without a majority step down. This module adds, through its hooks:
 
-- pre-vote: nobody raises the term without a majority that would vote for it (Ongaro's thesis, 9.6);
-- stickiness: no vote against a leader that was heard from lately;
+- pre-vote: no node raises the term unless a majority would vote for it (Ongaro's thesis, 9.6);
+- stickiness: no vote against a leader that was heard from recently;
 - a voter counts once, and only if it is a member with the disk that the log names (`members.py`);
 - a cluster is bootstrapped by all of its nodes, not by a majority (`bootstrap.py`);
 - a broken connection to the leader shortens the wait, since a killed process closes its sockets;
-- so does a majority that comes together without a leader, as after a power failure;
-- a drained node stands only when the others had time to elect one of theirs, and did not: it may be
-  the only one that has all that is committed.
+- so does a majority that connects without a leader, as after a power failure;
+- a drained node campaigns only after the others have had time to elect a leader and failed: it may
+  be the only node with all committed entries.
 
-Term and vote go through the journal, and every vote through the gate: neither shows before it is
-durable.
+Term and vote go through the journal, and every vote through the gate: neither is visible before it
+is durable.
 """
 
 from __future__ import annotations
@@ -40,14 +39,14 @@ RANK_JITTER = 0.8
 """Share of its slot within which a node's timer ends at random."""
 HEAD_START_S = 0.01
 DRAINED_WAIT = 3
-"""Time that a drained node leaves the others to elect one of theirs, in longest timeouts."""
+"""Time that a drained node gives the others to elect a leader, in longest election timeouts."""
 
 _NOBODY = ""
 """A disk id that no folder has; vote requests name it for a voter whose disk id is unknown."""
 
 
 class Fatal(BaseException):
-    """The node must stop: going on could break a promise already made."""
+    """The node must stop: continuing could violate a guarantee that it has already given."""
 
 
 @dataclass(slots=True)
@@ -62,7 +61,11 @@ class PreVote:
 
 
 class Elections(SyncObj):  # type: ignore[misc]
-    """The part of a Raft node that decides who leads."""
+    """The election role of a Raft node.
+
+    Owns the term, the vote, the election timer and the sets of voters and learners. A vote counts
+    once, and term and vote are durable before any peer sees them.
+    """
 
     _term = Stock[int]("raftCurrentTerm")
     _voted_for = Stock["str | None"]("votedForNodeId")
@@ -128,7 +131,7 @@ class Elections(SyncObj):  # type: ignore[misc]
             )
 
     def retime(self) -> None:
-        """Hand the changed `timing` to pysyncobj."""
+        """Pass the changed `timing` to pysyncobj."""
         for name, period_s in _periods(self.timing).items():
             setattr(self.conf, name, period_s)
 
@@ -145,7 +148,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return self._term
 
     def last_seen_s(self, peer: str) -> float | None:
-        """Return the seconds since `peer` answered this leader or led this follower, if known."""
+        """Return the seconds since `peer` replied to this leader or led this follower, if known."""
         node = self._node(peer)
         if self.is_leader:
             return clock.now() - self._responded[node] if node in self._responded else None
@@ -180,7 +183,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         self._counted = {node for node in self._others if voters[node.id] == heard.get(node.id)}
 
     def introduced(self, peer: str, disk_id: str) -> None:
-        """Note the disk id that `peer` named when it opened a connection."""
+        """Record the disk id that `peer` sent when it opened a connection."""
         self._disk_ids[peer] = disk_id
         self._update_counted()
         self._expect_leader()
@@ -194,12 +197,12 @@ class Elections(SyncObj):  # type: ignore[misc]
     # ---- connections
 
     def connected(self, peer: str) -> None:
-        """Note that a connection to `peer` is open."""
+        """Record that a connection to `peer` is open."""
         self.gate._onNodeConnected(self._node(peer))
         self._expect_leader()
 
     def disconnected(self, peer: str) -> None:
-        """Note a broken connection. If `peer` led, it is most likely dead: stand early."""
+        """Record a broken connection. If `peer` was leader, it is likely dead: campaign early."""
         node = self._node(peer)
         self.gate.forget(peer)
         self.gate._onNodeDisconnected(node)
@@ -208,10 +211,10 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._leader, self._heard = None, float("-inf")
 
     def _expect_leader(self) -> None:
-        """Stand for election soon if a majority is connected and has no leader.
+        """Campaign soon if a majority is connected and has no leader.
 
-        That is the case after a power failure: a leader would have spoken on connecting. A new
-        cluster waits until all nodes are connected, since its first config names their disks.
+        That is the case after a power failure: a leader would have sent a message on connecting. A
+        new cluster waits until all nodes are connected, since its first config names their disks.
         """
         here = {node.id for node in self._others & self._connected} & self._disk_ids.keys()
         if self.bootstrap.suffices(here) and self._leader is None and self._state == FOLLOWER:
@@ -230,7 +233,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         return float(self._SyncObj__generateRaftTimeout())
 
     def _head_start(self) -> float:
-        """Return the seconds to wait before standing when the leader is known to be gone."""
+        """Return the seconds to wait before campaigning when the leader is known to be gone."""
         return HEAD_START_S + (self._election_timeout() - self.timing.election_timeout_s_min) / 2
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
@@ -243,8 +246,8 @@ class Elections(SyncObj):  # type: ignore[misc]
     def _rank(self) -> int:
         """Return the number of voters whose slot comes first; the lost leader has none.
 
-        The order goes round from the leader's id, so a node that died a moment ago is the last to
-        lead again: it may die again, and Kafka's clients keep away from it for up to ten seconds.
+        The order rotates from the leader's id, so a node that has just died is the last to lead
+        again: it may die again, and Kafka's clients avoid it for up to ten seconds.
         """
         leader = self.leader_id() or ""
         others = (voter for voter in self.members.newest.voters() if voter != leader)
@@ -278,8 +281,8 @@ class Elections(SyncObj):  # type: ignore[misc]
         wanted = self._state == CANDIDATE and vote.term == self._term
         if wanted and node in self._others and node.id not in self._voters:
             self._voters.add(node.id)
-            # Stock code counts any vote, repeats too, up to a mere majority. It therefore gets the
-            # votes only once they suffice by our rules.
+            # Upstream code counts any vote, including duplicates, up to a simple majority. It
+            # therefore gets the votes only once they suffice by our rules.
             if self.bootstrap.suffices(self._voters):
                 for _ in self._voters:
                     counted = {"type": "response_vote", "term": vote.term}
@@ -291,11 +294,11 @@ class Elections(SyncObj):  # type: ignore[misc]
             self._SyncObj__onMessageReceived(node, {"type": "timeout_now", "term": message.term})
 
     def _SyncObj__connectedToAnyone(self) -> bool:  # noqa: N802
-        """Run the pre-vote; stock code calls this before an election, and starts it if True."""
+        """Run the pre-vote; upstream calls this before an election, and starts it if True."""
         if not self.bootstrap.may_stand():
             return False
         if self.bootstrap.awaits_learners():
-            self._deadline = clock.now() + self._head_start()  # or all would stand at once
+            self._deadline = clock.now() + self._head_start()  # or all would campaign at once
             return False
         if self._leaves_it_to_others():
             return False
@@ -362,7 +365,7 @@ class Elections(SyncObj):  # type: ignore[misc]
         """Fail all proposals and reads that wait for this node as the leader."""
         raise NotImplementedError
 
-    # ---- stock paths that must not run
+    # ---- upstream code paths that must not run
 
     def _checkCommandsToApply(self) -> None:  # noqa: N802
         """Do nothing: there is no command queue, `propose` appends at once."""

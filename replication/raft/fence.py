@@ -1,14 +1,14 @@
 """The fence, which stops a cluster that another one has replaced.
 
-A forced recovery notes a `Succession` in the new cluster's list of members. A node of the old
+A forced recovery records a `Succession` in the new cluster's list of members. A node of the old
 cluster that dials one of the new is refused, and the refusal carries the succession. From then on
 that node is *fenced*: it neither leads, votes, follows nor serves records, and it refuses its old
 peers in the same way, which fences them too.
 
-A node believes a succession only if all of this holds:
+A node accepts a succession only if all of this holds:
 
-- It answers a call that the node made itself, to a member, at an address from its log or settings.
-  So whoever merely calls fences nobody, and under TLS the answer is proven to be that member's.
+- It arrives on a connection that the node itself opened to a member, at an address from its log or
+  settings. So an incoming connection can never fence a node, and TLS authenticates the member.
 - It names this cluster, and the disk of one of its members as the origin of the new one.
 - No operator has overruled it on this node.
 """
@@ -32,7 +32,7 @@ def succession_of(members: Members, cluster_id: str | None) -> Succession | None
 def heed(members: Members, peer: str, succession: Succession) -> bool:
     """Fence this node if `succession` ends its cluster; return whether it is fenced by this call.
 
-    `peer` has named it in a refusal, at an address from the log or the settings.
+    `peer` sent it in a refusal, at an address from the log or the settings.
     """
     origin = members.newest.get(succession.node)
     if (

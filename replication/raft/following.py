@@ -20,7 +20,7 @@ from .upstream import COMMAND, FOLLOWER, MEMBERS
 logger = logging.getLogger(__name__)
 
 APPLY_BYTES = 4 << 20
-"""Bytes of entries applied in one turn of the event loop, at most."""
+"""Maximum bytes of entries applied in one iteration of the event loop."""
 
 
 class Machine(Protocol):
@@ -32,14 +32,18 @@ class Machine(Protocol):
         """Return False while too many applied bytes wait for the disk."""
 
     def apply(self, index: int, term: int, command: memoryview | None) -> Any:
-        """Apply one committed entry and return its result; `command` is None in Raft's own."""
+        """Apply one committed entry and return its result; `command` is None for Raft's own."""
 
     def settle(self, index: int, config: Config) -> None:
         """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
 
 
 class Following(Elections):
-    """The part of a Raft node that follows and applies; a leader applies through it too."""
+    """The follower role of a Raft node; a leader applies entries through it too.
+
+    Owns the applied index and a follower's commit index. It never truncates a committed entry,
+    commits only entries verified against the leader's log, and applies only durable ones.
+    """
 
     def __init__(
         self,
@@ -52,21 +56,21 @@ class Following(Elections):
     ) -> None:
         self.machine = machine
         self.backlog = False
-        """True if committed entries wait for nothing but another turn to be applied."""
+        """True if committed entries are ready to be applied in the next turn."""
         self.synced = False
         """True once everything that was committed before this node started is applied."""
         self.disk_is_short = False
-        """True below the disk's reserve. The leader takes no appends unless a majority has room."""
+        """True below the disk reserve. The leader accepts appends only if a majority has space."""
         self.disk_is_full = False
-        """True far below the reserve: the leader sends entries only if no majority has room."""
+        """True far below the reserve: the leader sends entries only if no majority has space."""
         self.entry_room_bytes = 0.0
-        """Size of the entries that a full disk can still take."""
+        """Size of the entries that a full disk can still store."""
         self.applied_bytes = 0
         """Size of the entries that were applied since the start."""
         self._agreed = (0, 0)
         """A term, and the Raft index up to which this log is known to match that leader's."""
         self._patience_s = 0.0
-        """Time for which the leader may be silent before this node stands for election."""
+        """Time for which the leader may be silent before this node starts an election."""
         self._led_at = clock.now()
         """Time at which this node last heard a leader, or a majority as the leader, or started."""
         self._alive_at = float("-inf")
@@ -118,12 +122,12 @@ class Following(Elections):
         return size <= self.entry_room_bytes
 
     def _on_commit_notice(self, node: Node, notice: CommitNotice) -> bool:
-        """Take the commit index if this log has that very entry; return whether it did."""
+        """Adopt the commit index if this log has exactly that entry; return whether it did."""
         if notice.term != self._term or node != self._leader:
             return False
         index, journal = notice.commit_index, self.journal
         is_here = journal.base_index <= index <= journal.last_index
-        # The same term at this index proves the whole prefix; else the next heartbeat tells.
+        # The same term at this index proves the whole prefix; else wait for the next heartbeat.
         if index <= self._commit or not is_here or journal.term_at(index) != notice.commit_term:
             return False
         self._commit = self._leader_commit = index
@@ -207,7 +211,7 @@ class Following(Elections):
         reply = AppendReply(self._term, message.sequence, next_index, success, *room)
         is_sent = self.gate.post(node.id, reply)
         if not is_sent and clock.now() >= self._alive_at:
-            # The leader must not take a slow disk for a dead node, and step down.
+            # The leader must not mistake a slow disk for a dead node and step down.
             self._alive_at = clock.now() + self.timing.append_period_s
             self.gate.post(node.id, Alive(self._term))
 
@@ -234,7 +238,7 @@ class Following(Elections):
         count: int | None = None,
         maxSizeBytes: int | None = None,  # noqa: N803
     ) -> list[tuple[bytes, int, int]]:
-        """Return the entry's term alone: stock code needs no more to count commits."""
+        """Return only the entry's term: upstream code needs no more to count commits."""
         return [(b"", fromIDx, self.journal.term_at(fromIDx))]
 
     def _SyncObj__applyLogEntries(self) -> bool:  # noqa: N802
@@ -262,7 +266,7 @@ class Following(Elections):
         self._was_applied(entry.index, result)
 
     def _was_applied(self, index: int, result: Any) -> None:
-        """Hand the result of an entry to its proposal, if one waits."""
+        """Pass the result of an entry to its proposal, if one waits."""
         raise NotImplementedError
 
     _HANDLERS = Elections._HANDLERS | {

@@ -2,8 +2,8 @@
 
 An acknowledgement, a vote and a request for votes all state something about this node's durable
 log. They leave, in order for each peer, once everything written before them has been fsynced.
-AppendEntries and the questions that promise nothing pass at once: a leader may replicate beside its
-own fsync (Ongaro's thesis, section 10.2.1).
+AppendEntries and the requests that promise nothing pass at once: a leader may replicate in parallel
+with its own fsync (Ongaro's thesis, section 10.2.1).
 """
 
 from __future__ import annotations
@@ -40,10 +40,10 @@ class Gate(Transport):  # type: ignore[misc]
         self.voter_of: Callable[[str], str | None] = lambda peer: None
         """Returns, for a peer, the disk id whose vote a candidate asks for."""
         self.transfer_term: int | None = None
-        """The term of an election the leader asked for; its vote requests say so."""
+        """The term of an election that the leader requested; its vote requests are flagged."""
 
     def send(self, node: Node, message: dict[str, Any]) -> bool:
-        """Translate and post a vote or a vote request, the only messages of stock code."""
+        """Translate and post a vote or a vote request, the only messages of upstream code."""
         kind, term = message["type"], message["term"]
         if kind == "request_vote":
             transfer = term == self.transfer_term

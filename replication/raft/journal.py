@@ -1,6 +1,6 @@
 """The write-ahead log in the shape pysyncobj expects of a journal.
 
-Stock code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
+Upstream code reads only the ends of the log and writes term, vote and no-ops; `RaftCore` uses the
 named methods. Nothing here touches the disk: entries that are not in memory (*cold* ones) go into
 `wanted`, and the engine loads them on a worker thread and hands them to `supply`.
 """
@@ -12,10 +12,16 @@ from pysyncobj.journal import Journal
 from ...storage.wal.wal import Entry, Wal
 
 LOADED_CHUNKS_MAX = 16
-"""Chunks of cold entries kept until their reader comes (one follower or apply each)."""
+"""Chunks of cold entries kept until their reader, a follower or apply, takes them."""
 
 
 class RaftJournal(Journal):  # type: ignore[misc]
+    """Adapts the write-ahead log to pysyncobj's journal interface, without blocking.
+
+    Owns the cold entries that are requested or loaded. A truncation discards them and increments
+    `generation`, so that a load that began earlier cannot supply stale entries.
+    """
+
     def __init__(self, wal: Wal) -> None:
         self.wal = wal
         self.wanted: set[int] = set()
@@ -85,7 +91,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         self._loaded.clear()
         self.wal.truncate(from_index)
 
-    # Called by stock code, under pysyncobj's names.
+    # Called by upstream code, under pysyncobj's names.
 
     def add(self, command: bytes, idx: int, term: int) -> None:
         self.wal.append(idx, term, command)
@@ -100,7 +106,7 @@ class RaftJournal(Journal):  # type: ignore[misc]
         return self.wal.vote
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:  # noqa: N802, N803
-        """Keep nothing: after a restart the leader tells the commit index."""
+        """Store nothing: after a restart the leader sends the commit index."""
 
     def getRaftCommitIndex(self) -> int:  # noqa: N802
         return self.base_index

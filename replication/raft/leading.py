@@ -1,4 +1,4 @@
-"""The leader's part: send the log to followers, count their answers. Invariants: `core.py`."""
+"""The leader's part: send the log to followers, count their replies. Invariants: `core.py`."""
 
 from __future__ import annotations
 
@@ -29,13 +29,17 @@ logger = logging.getLogger(__name__)
 BATCH_BYTES = 1 << 20
 """Size at which an AppendEntries is closed; a larger entry travels alone."""
 WINDOW_BYTES = 8 << 20
-"""Bytes sent to one follower and not acknowledged yet, at most."""
+"""Maximum unacknowledged bytes in flight to one follower."""
 GATHER_S = 0.02
-"""Time for which entries gather for a learner that has yet to acknowledge earlier ones."""
+"""Time for which entries accumulate for a learner that has not acknowledged earlier ones."""
 
 
 class Leading(Following):
-    """The part of a Raft node that replicates its log to the followers."""
+    """The leader role of a Raft node: replicates its log to the followers.
+
+    Owns each follower's `Progress`. A follower's match index never exceeds the leader's durable
+    index, and no more entries are sent once `WINDOW_BYTES` are unacknowledged.
+    """
 
     def __init__(
         self,
@@ -51,7 +55,7 @@ class Leading(Following):
         self.needs_snapshot = False
         """True if a follower needs entries from before the log's start."""
         self.catchup_bytes_per_s = Limits().log_catchup_bytes_per_s
-        """Pace at which a follower that the commits do not need may gain on the log's end."""
+        """Rate at which a follower that is not needed for commits may catch up."""
         self._progress: dict[Node, Progress] = {}
         self._resume_at = float("inf")
         """Time at which entries that are held back may be sent."""
@@ -67,11 +71,11 @@ class Leading(Following):
 
     @property
     def sent(self) -> int:
-        """Number of the newest message that members answer."""
+        """Sequence number of the newest message that expects a reply."""
         return self._sequence
 
     def all_answered(self, sequence: int) -> bool:
-        """Return whether every other member has answered a message newer than `sequence`."""
+        """Return whether every other member has replied to a message newer than `sequence`."""
         return all(progress.sequence > sequence for progress in self._progress.values())
 
     @property
@@ -127,17 +131,18 @@ class Leading(Following):
             roomy += not progress.is_short
             connected += not progress.is_short and node in self._connected
             is_any_full |= progress.is_full
-        # A node that is down cannot stand in for one that takes no entries.
+        # A node that is down cannot substitute for one that accepts no entries.
         return self._quorum((connected if is_any_full else roomy) + (not self.disk_is_short))
 
     def _rewind(self, node: Node, progress: Progress, reply: AppendReply) -> None:
-        """Send again from where the follower's log ends or differs, once for all messages under
-        way. Go below its acknowledged entries only if it has lost them.
+        """Resend from where the follower's log ends or differs, once for all messages in flight.
+
+        Goes below its acknowledged entries only if it has lost them.
         """
         progress.rewound_at = self._sequence
         has = reply.next_index - 1
         if has < progress.acked and reply.sequence == progress.sequence:
-            # The end of its log rotted, and its recovery took that for a torn write.
+            # The end of its log was corrupted, and its recovery took that for a torn write.
             logger.error(
                 "a follower lost acknowledged entries",
                 extra={"peer": node.id, "acked": progress.acked, "has": has},
@@ -158,11 +163,11 @@ class Leading(Following):
         self._match[node] = min(progress.acked, self._wal.durable_index) if counts else 0
 
     def entries_loaded(self) -> None:
-        """Have the next tick send the cold entries that were loaded."""
+        """Make the next tick send the cold entries that were loaded."""
         self._kick = True
 
     def _SyncObj__sendAppendEntries(self) -> None:  # noqa: N802
-        """Send every follower a heartbeat, with entries if any. Stock code calls it each period."""
+        """Send every follower a heartbeat, with entries if any. Upstream calls it each period."""
         self._next_heartbeat = clock.now() + self.timing.append_period_s
         for node in self._progress:
             self._replicate(node, heartbeat=True)
@@ -209,7 +214,7 @@ class Leading(Following):
         now, is_paced = clock.now(), start <= self._commit and not self._is_needed(node)
         due = self._paced_at(progress.pace, now) if is_paced else now
         if is_under_way and node in self._learners:
-            # A near learner answers at once. A far one gets few large messages, as they are cheap.
+            # A nearby learner replies at once. A remote one gets fewer, larger messages: cheaper.
             is_small = journal.bytes_between(start - 1, journal.last_index) < BATCH_BYTES
             due = max(due, progress.sent_at + GATHER_S) if is_small else due
         if due > now:
@@ -234,7 +239,7 @@ class Leading(Following):
     def _is_needed(self, node: Node) -> bool:
         """Return whether appends wait for `node`: too few other voters keep up.
 
-        One whose disk is full or hangs still answers, and has all that is committed.
+        One whose disk is full or hangs still replies, and has all committed entries.
         """
         if node not in self._counted:
             return False
@@ -262,7 +267,7 @@ class Leading(Following):
         if self._packed is not None and self._packed[:3] == key:
             return self._packed[3]
         packed = pack_entries(entries)
-        # What a lagging follower gets must not push out what the others are about to get.
+        # A lagging follower's entries must not evict those that the others are about to get.
         if self._packed is None or self._packed[:3] < key:
             self._packed = (*key, packed)
         return packed
@@ -277,7 +282,7 @@ class Leading(Following):
                 self.gate.post(node.id, notice)
 
     def _echoed(self, sequence: int) -> int:
-        """Count the nodes, this one included, that answered a message after `sequence`."""
+        """Count the nodes, this one included, that replied to a message after `sequence`."""
         return 1 + sum(self._progress[node].sequence > sequence for node in self._counted)
 
     _HANDLERS = Following._HANDLERS | {AppendReply: _on_append_reply, Alive: _on_alive}

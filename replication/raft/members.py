@@ -1,9 +1,9 @@
 """Cluster membership, as the log records it.
 
 A config entry carries the whole list. The newest one in the log is in force, committed or not,
-until it is truncated. Before the first, the settings are (`--cluster`).
+until it is truncated. Before the first one, the settings apply (`--cluster`).
 
-A voter is a node with its disk: an id *and* a disk id, which a data folder draws when it is made. A
+A voter is a node with its disk: an id *and* a disk id, generated when its data folder is created. A
 node that comes back under its old id with an empty disk is another voter. It replaces the old one
 by two changes, as any other node would; the first one takes the old one out of the count. A voter
 whose disk id is not known yet counts in the size of a majority, but cannot vote.
@@ -131,7 +131,7 @@ def added(config: Config, node: str, address: tuple[str, int], *, as_voter: bool
 
 
 def how_to_cancel(node: str, address: tuple[str, int]) -> str:
-    """Return the advice on a promotion that does not end."""
+    """Return instructions for cancelling a promotion that does not finish."""
     host = f"[{address[0]}]" if ":" in address[0] else address[0]
     return f"`cute cluster add {node} {host}:{address[1]} --role learner` cancels its promotion"
 
@@ -169,7 +169,7 @@ def bootstrapped_anew(
 
 
 def succeeding(config: Config, succession: Succession | None) -> Config:
-    """Return `config` with one more succession; with None, as that of a copy that fences nobody."""
+    """Return `config` with one more succession; None clears them, so that no cluster is fenced."""
     successions = (*config.successions, succession)[-SUCCESSIONS_MAX:] if succession else ()
     return msgspec.structs.replace(config, successions=successions)
 
@@ -193,7 +193,11 @@ def name_cluster(initial_members: Config) -> str:
 
 
 class Members:
-    """One node's view of the members: the configs in its log that may matter, oldest first."""
+    """One node's view of the members: the configs in its log that may matter, oldest first.
+
+    The newest config is in force, committed or not. Earlier ones are kept until a later one is
+    applied, because a truncation can restore them.
+    """
 
     def __init__(
         self, node_id: str, disk_id: str, initial_members: Config, *, joins: bool = False
@@ -217,7 +221,7 @@ class Members:
         self._told: dict[str, tuple[int, tuple[str, ...]]] = {}
         """Raft index and member ids of each peer's newest config, by peer."""
         self.is_leaderless = False
-        """True if this node has heard no leader for long."""
+        """True if this node has not heard from a leader for a long time."""
         self.fenced_by: Succession | None = None
         """The succession that has ended this cluster, see `fence.py`."""
         self.overruled: tuple[str, ...] = ()
@@ -252,7 +256,7 @@ class Members:
 
     @property
     def is_drained(self) -> bool:
-        """True if this node leaves leading to the others."""
+        """True if this node is drained, and so avoids leadership."""
         me = self.newest.get(self.node_id)
         return me is not None and me.is_drained
 
@@ -278,7 +282,7 @@ class Members:
         )
 
     def initial_members_differ(self) -> bool:
-        """Return whether the settings name other members or addresses than the log."""
+        """Return whether the configured members or addresses differ from the log's."""
 
         def addresses(config: Config) -> dict[str, tuple[str, int]]:
             return {member.id: member.address for member in config.members}
@@ -305,7 +309,7 @@ class Members:
         )
 
     def hear(self, peer: str, index: int, ids: tuple[str, ...]) -> None:
-        """Note the member `ids` that an admitted `peer` has in its config at Raft index `index`."""
+        """Record the member `ids` in an admitted `peer`'s config at Raft index `index`."""
         self._told[peer] = index, ids
 
     def add(self, index: int, config: Config) -> None:

@@ -7,8 +7,8 @@ A frame is little-endian:
     12      the message: msgpack, a tagged array (one of the classes below)
 
 The size is checked against `FRAME_BYTES_MAX` before anything is allocated, the digest before
-anything is decoded, and decoding checks every type, so that a stranger at the port can only have
-its connection closed. Numbers are as large as files and logs can have them, and never negative.
+anything is decoded, and decoding checks every type, so that invalid input can only close its own
+connection. Numbers are bounded by what files and logs can store, and never negative.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ NO_SNAPSHOT = 0
 
 
 class BadFrame(Exception):
-    """The peer sent something that is not a frame of ours: its connection is closed."""
+    """The peer sent an invalid frame: its connection is closed."""
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
@@ -52,7 +52,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
     target: str
     """Id of the node that the sender means to reach; addresses may be out of date."""
     level: Number = FIRST_LEVEL
-    """The newest feature level that the sender knows."""
+    """The newest feature level that the sender supports."""
     version: str | None = None
     """Version of the sender's build."""
     may_bootstrap: bool = True
@@ -67,7 +67,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=0):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=13):
-    """The only frame that goes back on a connection: the dialled node turns the dialler away."""
+    """The only frame sent back on a connection: the dialled node refuses the dialler."""
 
     reason: str
     is_stranger: bool
@@ -89,7 +89,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
-    """A follower's answer. `next_index` follows the last verified entry, or says where to retry."""
+    """A follower's reply. `next_index` follows the last verified entry, or says where to retry."""
 
     term: Number
     sequence: Number
@@ -102,7 +102,7 @@ class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):
-    """The commit index, when the leader has nothing else to send. Unanswered, to save messages.
+    """The commit index, when the leader has nothing else to send. It needs no reply.
 
     `commit_term` is the term of entry `commit_index`: a follower that has that entry with that term
     has all before it, too (Raft's log matching property).
@@ -114,7 +114,7 @@ class CommitNotice(msgspec.Struct, frozen=True, array_like=True, tag=17):
 
 
 class Alive(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """A follower's sign of life while its AppendReply waits for the disk. It promises nothing."""
+    """A follower's keepalive while its AppendReply waits for the disk. It promises nothing."""
 
     term: Number
 
@@ -129,6 +129,8 @@ class Behind(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Reach(msgspec.Struct, frozen=True, array_like=True):
+    """A node's replication progress and, from a leader, the lag of its followers."""
+
     """A node's report on its copy of the data, and a leader's on those of its followers."""
 
     has_index: Number
@@ -171,7 +173,7 @@ class Vote(msgspec.Struct, frozen=True, array_like=True, tag=4):
 
 
 class PreVoteRequest(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """A request for a vote that binds nobody, before the term is raised (Ongaro's thesis, 9.6)."""
+    """A non-binding request for a vote, before the term is raised (Ongaro's thesis, 9.6)."""
 
     term: Number
     round: Number
@@ -206,7 +208,7 @@ class ReadIndexReply(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class SnapshotOffer(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """The stand-in for AppendEntries to a follower whose next entry has left the leader's log.
+    """Replaces AppendEntries for a follower whose next entry has left the leader's log.
 
     It counts as a heartbeat. `index` and `index_term` name the newest entry the snapshot covers,
     `size` is that of its checkpoint in bytes.

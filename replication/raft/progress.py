@@ -1,4 +1,4 @@
-"""A leader's bookkeeping: followers' progress, the snapshot on offer, a hand-over."""
+"""A leader's bookkeeping: followers' progress, the snapshot on offer, a leadership transfer."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pysyncobj.node import Node
 
 @dataclass(slots=True)
 class Pace:
-    """A token bucket for a follower that catches up by the log.
+    """A token bucket for a follower that catches up from the log.
 
     New entries fill it too: the limit is on how fast the gap closes, so it closes under any load.
     """
@@ -22,7 +22,7 @@ class Pace:
 
 @dataclass(slots=True)
 class Round:
-    """A learner's race to the end that the log had when the round began (thesis, section 4.2.1)."""
+    """A learner's attempt to reach the log's end as of the round's start (thesis, 4.2.1)."""
 
     end_index: int = 0
     began_at: float = float("-inf")
@@ -37,9 +37,9 @@ class Progress:
     acked: int = 0
     """Raft index up to which the follower's log matches and is durable."""
     sequence: int = 0
-    """Number of the newest message that the follower has answered."""
+    """Number of the newest message that the follower has replied to."""
     rewound_at: int = -1
-    """Newest message number at the last rewind; rejections up to it are dealt with."""
+    """Newest message number at the last rewind; rejections up to it are already handled."""
     told_commit: int = 0
     """Newest commit index sent to the follower."""
     is_short: bool = False
@@ -65,7 +65,7 @@ class SnapshotMark:
 
 @dataclass(slots=True)
 class HandOver:
-    """Leadership on its way to another node; no proposals are taken meanwhile."""
+    """A leadership transfer in progress; no proposals are accepted meanwhile."""
 
     target: Node
     until: float

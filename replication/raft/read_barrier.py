@@ -1,7 +1,7 @@
 """Linearizable reads on any node: get a Raft index from the leader, and read once it is applied.
 
-Callers that come while a request is under way share the next one: the answer to the current one may
-be older than a write that was acknowledged before they came.
+Callers that arrive while a request is in flight share the next one: the response to the current one
+may be older than a write that was acknowledged before they arrived.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ class ReadBarrier:
     def __init__(self, core: RaftCore, gate: Gate, token: str) -> None:
         self._core = core
         self._gate = gate
-        # Numbers start at this process's random `token`, so that a late answer to the previous
-        # process is not taken for a current one.
+        # Numbers start at this process's random `token`, so that a late response to the previous
+        # process is not mistaken for a current one.
         self._request = int(token[:12], 16)
         self._first_request = self._request
-        """First request sent for the current waiters; a late answer to it is still good."""
+        """First request sent for the current waiters; a late response to it is still valid."""
         self._asked_at = 0.0
         self._asked: str | None = None
         """The leader at the time of the last request."""
@@ -40,7 +40,7 @@ class ReadBarrier:
         return bool(self._asking or self._next)
 
     def ask(self, answer: Answer) -> None:
-        """Answer with a Raft index that covers all acknowledged writes; None without a leader."""
+        """Call `answer` with a Raft index covering all acknowledged writes; None if no leader."""
         self._next.append(answer)
         self.poll()
 
@@ -68,7 +68,7 @@ class ReadBarrier:
             self.on_reply(ReadIndexReply(request, None))
 
     def on_request(self, peer: str, message: ReadIndexRequest) -> None:
-        """Answer a follower's request."""
+        """Respond to a follower's request."""
 
         def answer(index: int | None) -> None:
             self._gate.post(peer, ReadIndexReply(message.request, index))
@@ -79,7 +79,7 @@ class ReadBarrier:
         if not self._first_request <= reply.request <= self._request:
             return
         if reply.index is None and reply.request != self._request:
-            return  # a newer request is under way, maybe to another leader
+            return  # a newer request is in flight, maybe to another leader
         answered, self._asking = self._asking, []
         for answer in answered:
             answer(reply.index)

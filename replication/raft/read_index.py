@@ -1,9 +1,9 @@
 """ReadIndex: linearizable reads without writing to the log (Ongaro's thesis, section 6.4).
 
-A read notes the commit index and the newest message sequence, and waits for a round of heartbeats:
-once a majority has answered messages newer than that in the same term, no other leader can have
-acknowledged anything before the read began. All reads that wait share one round. No clock is
-trusted.
+A read records the commit index and the newest message sequence, and waits for a round of
+heartbeats: once a majority has replied to messages newer than that in the same term, no other
+leader can have acknowledged anything before the read began. All reads that wait share one round. No
+clock is trusted.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ Answer = Callable[["int | None"], None]
 
 
 class ReadGate:
-    """The reads of one leadership. Answers are callbacks that do not raise."""
+    """The pending reads of one term as leader. Their callbacks must not raise."""
 
     def __init__(self) -> None:
         self.waiting: list[tuple[int, int, Answer]] = []
@@ -22,11 +22,11 @@ class ReadGate:
         """Number of the newest round's first message; reads added since need another round."""
 
     def add(self, index: int, sequence: int, answer: Answer) -> None:
-        """Wait until messages newer than `sequence` are answered, then answer `index`."""
+        """Wait for replies to messages newer than `sequence`, then call `answer` with `index`."""
         self.waiting.append((index, sequence, answer))
 
     def start_round(self, sequence: int) -> bool:
-        """Return True if no round under way covers all waiting reads; the caller then sends one."""
+        """Return True if no round in flight covers all waiting reads; the caller then sends one."""
         newest = self.waiting[-1][1]
         if self._round is not None and newest < self._round:
             return False
@@ -45,7 +45,7 @@ class ReadGate:
             answer(index)
 
     def fail(self) -> None:
-        """Answer all reads with None: a round is good for one leadership only."""
+        """Complete all reads with None: a round is valid only for one term as leader."""
         waiting, self.waiting, self._round = self.waiting, [], None
         for _, _, answer in waiting:
             answer(None)

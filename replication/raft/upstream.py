@@ -1,4 +1,4 @@
-"""The one place that knows pysyncobj's inside.
+"""The only module that depends on pysyncobj's internals.
 
 `RaftCore` replaces most of pysyncobj 0.3.17 from a subclass and keeps its election skeleton: the
 election timer, vote granting and counting, term and vote bookkeeping, the commit count and check-
@@ -54,7 +54,7 @@ KEPT_METHODS = {
     "_SyncObj__getCurrentLogIndex": "e5af22ca246686bd",
     "_SyncObj__getCurrentLogTerm": "1cb8867e6a13d397",
 }
-"""SHA-256 (first 16 hex digits) of the source of every stock method that still runs."""
+"""SHA-256 (first 16 hex digits) of the source of every upstream method that still runs."""
 
 
 class Peer(Node):  # type: ignore[misc]
@@ -110,7 +110,7 @@ def fingerprint(method: str) -> str:
 
 
 def check_upstream() -> None:
-    """Raise ImportError unless pysyncobj is byte for byte the code this package was proven with."""
+    """Raise ImportError unless pysyncobj is byte for byte the code this package was tested with."""
     if pysyncobj.version.VERSION != VERSION:
         raise ImportError(
             f"pysyncobj {VERSION} is required, but {pysyncobj.version.VERSION} is installed"

@@ -6,4 +6,4 @@ now = time.monotonic
 """Returns seconds on the event loop's clock; the system's function, so that no Python code runs."""
 
 sleep = time.sleep
-"""Sleeps for seconds; with 0 it lets another thread have Python's lock."""
+"""Sleeps for seconds; with 0 it releases the GIL to another thread."""

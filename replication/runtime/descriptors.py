@@ -29,7 +29,7 @@ class DescriptorShares(NamedTuple):
     connections: int
     """Clients' connections that are served."""
     refused: int
-    """Further connections, open only until their clients are told that there are too many."""
+    """Extra connections, open only long enough to send a too-many-connections error."""
     forwards: int
     """Connections that forward clients' requests to the leader."""
 
@@ -63,7 +63,7 @@ def limit_for(connections: int) -> int:
 
 
 def open_files() -> int | None:
-    """Return the number of files that this process has open, if the system says."""
+    """Return the number of files that this process has open, if the system reports it."""
     try:
         return len(os.listdir("/dev/fd")) - 1  # without the listing's own descriptor
     except OSError as error:

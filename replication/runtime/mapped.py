@@ -1,8 +1,8 @@
 """Short reads of memory-mapped files on the event loop, as long as their pages are in memory.
 
-A change of threads costs ten times as much as a look-up in a mapped B+tree. But a page that the
-system has dropped makes the reader wait for the disk, and nothing tells beforehand. So each read's
-page faults are counted: the loop waits for the disk in at most one read every `COLD_S`.
+A thread switch costs ten times as much as a look-up in a mapped B+tree. But a page that the system
+has evicted makes the reader wait for the disk, and that cannot be predicted. So each read's page
+faults are counted: the loop waits for the disk in at most one read every `COLD_S`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from . import clock
 T = TypeVar("T")
 
 COLD_S: Final = 10.0
-"""Time for which the loop takes no read, after one that had to wait for the disk."""
+"""Time for which the loop runs no reads after one that had to wait for the disk."""
 _THREAD: Final = getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)
 
 
@@ -31,7 +31,7 @@ class MappedReads:
         self._cold_until = -math.inf
 
     def attempt(self, read: Callable[[], T]) -> T | None:
-        """Run `read` now and return its result; None if it is for a worker thread to run."""
+        """Run `read` now and return its result; None if a worker thread must run it."""
         if clock.now() < self._cold_until:
             return None
         before = page_faults()

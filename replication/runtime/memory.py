@@ -12,9 +12,9 @@ _LOOK_S: Final = 1.0
 
 
 def give_back() -> None:
-    """Give back what is free, after work that took a lot of memory. Takes some milliseconds.
+    """Release free memory after memory-heavy work. Takes a few milliseconds.
 
-    Without glibc nothing happens. Python's lock is free meanwhile.
+    Without glibc nothing happens. The GIL is released meanwhile.
     """
     trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
     if trim is not None:
@@ -22,7 +22,7 @@ def give_back() -> None:
 
 
 async def give_back_after_rushes() -> None:
-    """Give free memory back whenever the process has grown by `RUSH_BYTES`.
+    """Release free memory whenever the process has grown by `RUSH_BYTES`.
 
     Large messages get memory of their own, and the few objects that outlive them pin it.
     """
@@ -36,7 +36,7 @@ async def give_back_after_rushes() -> None:
 
 
 def _resident_bytes() -> int:
-    """Return the process's resident memory; 0 where the system does not tell."""
+    """Return the process's resident memory; 0 where the system does not report it."""
     try:
         with open("/proc/self/statm", "rb") as statm:
             return int(statm.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")

@@ -1,7 +1,7 @@
-"""The world as the engine sees it: clocks, an event loop, and threads that may block.
+"""The engine's environment: clocks, an event loop, and threads that may block.
 
-Everything the engine needs from outside is asked for here, so that a simulator can hand in a world
-of its own.
+Everything that the engine needs from outside goes through this interface, so that a simulator can
+supply its own.
 """
 
 from __future__ import annotations
@@ -51,12 +51,12 @@ class Runtime(Protocol):
         """Run `job` on the worker thread, then `done` on the loop with the job's future."""
 
     def may_wait(self, seconds: float) -> bool:
-        """Return whether the loop may wait for a job that takes about so long."""
+        """Return whether the loop may wait for a job that takes about this long."""
 
     def run_quickly(
         self, thread: WorkerThread, job: Callable[[], T], done: Callable[[Future[T]], None]
     ) -> Future[T] | None:
-        """Run `job` on the worker thread and wait for it a moment. Return its future if it ends in
+        """Run `job` on the worker thread and wait for it briefly. Return its future if it ends in
         time; else return None, and call `done` later as `run` does.
         """
 
@@ -109,7 +109,7 @@ class Wait:
         """Lock taken by whichever is first: the job that ends, or the loop that gives up."""
 
     def ended(self, result: Future[Any]) -> None:
-        """Hand over the job's result; called on the worker thread."""
+        """Deliver the job's result; called on the worker thread."""
         self._result = result
         if self._decided.acquire(blocking=False):
             self._ended.release()
@@ -165,7 +165,7 @@ class SerialExecutor:
 
 
 class AsyncioRuntime:
-    """The real world, on the running event loop."""
+    """The production `Runtime`, on the running event loop."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
@@ -193,7 +193,7 @@ class AsyncioRuntime:
         return secrets.token_hex(16)
 
     def close(self) -> None:
-        """Wait for the jobs under way and end the threads. Blocks."""
+        """Wait for the submitted jobs and stop the threads. Blocks."""
         for thread in self._threads.values():
             thread.close()
 

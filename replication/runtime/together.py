@@ -1,4 +1,4 @@
-"""Short jobs that go to a worker thread together, and come back together.
+"""Short jobs that are sent to a worker thread, and completed, as one batch.
 
 Appends that arrive at once should share a Raft entry. If the look-ups for their conditions came
 back one by one, the first would be proposed alone, and an entry costs more than many look-ups.

@@ -1,4 +1,4 @@
-"""Admission of a node by its `Hello`, and a record of callers from other clusters."""
+"""Admission of a node by its `Hello`, and a record of connections from other clusters."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from ..raft.messages import PROTOCOL, Hello, Refusal
 from ..runtime import clock
 
 MET_S = 10.0
-"""Time for which a node of another cluster counts as running after its last call."""
+"""Time for which a node of another cluster counts as running after its last connection."""
 
 
 def why_refused(hello: Hello, members: Members) -> Refusal | None:
-    """Return the refusal of a node that introduces itself; None if it is welcome.
+    """Return the refusal of a node that introduces itself; None if it is admitted.
 
-    A node's own claim to be a member counts only where no leader was heard for long, and never that
+    A node's own claim to be a member counts only after a long time without a leader, and never that
     of a removed node, which still has its key.
     """
     if hello.protocol != PROTOCOL:
@@ -44,13 +44,13 @@ def why_refused(hello: Hello, members: Members) -> Refusal | None:
 
 
 class OtherClusters:
-    """The members and former members that have lately called as nodes of another cluster."""
+    """Members and former members that recently connected as nodes of another cluster."""
 
     def __init__(self) -> None:
         self._met: dict[str, tuple[str, float]] = {}
 
     def note(self, hello: Hello, members: Members) -> None:
-        """Note a refused caller, whose id no admitted node has."""
+        """Record a refused node whose id no admitted node has."""
         if members.cluster_id is None or hello.cluster_id in (None, members.cluster_id):
             self.forget(hello.node)  # it has rejoined, or has an empty disk now
             return
@@ -63,6 +63,6 @@ class OtherClusters:
         self._met.pop(node, None)
 
     def by_node(self, within_s: float = MET_S) -> dict[str, str]:
-        """Return the cluster id of each such node that has called within that time."""
+        """Return the cluster id of each such node that has connected within that time."""
         since = clock.now() - within_s
         return {node: cluster for node, (cluster, at) in sorted(self._met.items()) if at > since}

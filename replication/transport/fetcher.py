@@ -2,7 +2,7 @@
 
 The work is a generator: it yields what it waits for, and is sent the result.
 
-    answer = yield fetcher.ask(peer, RepairRead, …)     the node's answer, None if it is late
+    answer = yield fetcher.ask(peer, RepairRead, …)     the node's response, None on timeout
     result = yield job                                  what the job returns, on the streams thread
     yield Pause(until)
 """
@@ -20,14 +20,14 @@ from ..runtime import clock
 from ..runtime.runtime import Jobs, WorkerThread
 
 PIECE_BYTES = 256 << 10
-"""Bytes asked for at a time: other work on either node's disk waits for no more than that."""
+"""Bytes requested at a time: other work on either node's disk waits for no more than that."""
 ANSWER_S = 1.0
-"""Time after which an answer is late: it, or the question, may be lost with a connection."""
+"""Response timeout: the response or the request may be lost with a connection."""
 
 
 @dataclass(slots=True)
 class Asked:
-    """A step that waits for the answer to a question that was sent."""
+    """A step that waits for the response to a request that was sent."""
 
     peer: str
     question: RepairRead | SnapshotRead
@@ -46,21 +46,24 @@ Steps: TypeAlias = Generator[Asked | Pause | DiskJob, Any, None]
 
 
 class GiveUp(Exception):
-    """The work cannot go on; raised by the work itself."""
+    """The work cannot continue; raised by the work itself."""
 
 
 class Fetcher:
-    """The driver of one generator at a time."""
+    """Drives one generator at a time, and owns its outstanding requests.
+
+    Responses and job results for a generator that was abandoned are ignored.
+    """
 
     def __init__(
         self, jobs: Jobs, post: Callable[[str, Message], object], first_request: int = 0
     ) -> None:
-        """`post` sends a message to a node; questions are numbered from `first_request` + 1 on."""
+        """`post` sends a message to a node; requests are numbered from `first_request` + 1 on."""
         self._jobs = jobs
         self._post = post
         self._steps: Steps | None = None
         self._asked: dict[int, Asked] = {}
-        """Questions whose answers the work has not taken yet, by number."""
+        """Requests whose responses the work has not consumed yet, by number."""
         self._awaited: Asked | None = None
         self._asked_at = 0.0
         self._request = first_request
@@ -74,20 +77,20 @@ class Fetcher:
         return self._awaited.peer if self._awaited is not None else None
 
     def begin(self, steps: Steps) -> None:
-        """Begin this work, giving up the one under way."""
+        """Start this work, abandoning any that is in progress."""
         self.give_up()
         self._steps = steps
         self._go(None)
 
     def give_up(self) -> None:
-        """Drop the work; answers that still come are ignored."""
+        """Abandon the work; late responses are ignored."""
         self._steps = self._awaited = None
         self._asked.clear()
 
     def ask(
         self, peer: str, question: Callable[..., RepairRead | SnapshotRead], *what: int | None
     ) -> Asked:
-        """Send a question about `what`; the answer may be waited for later."""
+        """Send a request for `what`; the response can be awaited later."""
         self._request += 1
         asked = self._asked[self._request] = Asked(peer, question(self._request, *what))
         self._send(asked)
@@ -98,7 +101,7 @@ class Fetcher:
         self._post(asked.peer, asked.question)
 
     def answered(self, peer: str, answer: RepairData | SnapshotData) -> bool:
-        """Take a node's answer; return False if the work does not wait for it any more."""
+        """Accept a node's response; return False if the work no longer waits for it."""
         asked = self._asked.get(answer.request)
         if asked is None or asked.peer != peer or asked.answer is not None:
             return False
@@ -108,12 +111,12 @@ class Fetcher:
         return True
 
     def stop_waiting(self, now: float) -> None:
-        """If an answer is late, go on without it."""
+        """If the awaited response has timed out, continue without it."""
         if self._awaited is not None and now - self._asked_at > ANSWER_S:
             self._go(self._take(self._awaited))
 
     def ask_again(self) -> None:
-        """If an answer is late, send all questions again that have none."""
+        """If the awaited response has timed out, resend all outstanding requests."""
         if self._awaited is not None and clock.now() - self._asked_at > ANSWER_S:
             for asked in self._asked.values():
                 if asked.answer is None:
@@ -144,7 +147,7 @@ class Fetcher:
             result = self._take(step)
 
     def _done(self, steps: Steps, done: Future[Any]) -> None:
-        """Go on with a job's result; its exception is raised even if the work was given up."""
+        """Continue with a job's result; its exception is raised even if the work was abandoned."""
         self._go_on(steps, done.result())
 
     def _go_on(self, steps: Steps, result: Any) -> None:

@@ -1,13 +1,13 @@
 """The two ends of a connection between nodes, on asyncio.
 
-A node speaks on the connections it dialled (`Outbound`) and listens on those the others dialled
-(`Inbound`). The first frame is a `Hello`; a node that is not welcome is told why (`Refusal`).
-Whatever does not decode closes its connection and nothing else.
+A node sends on the connections it dialled (`Outbound`) and receives on those the others dialled
+(`Inbound`). The first frame is a `Hello`; until then the peer is a *stranger*. A node that is not
+admitted gets a `Refusal`. An invalid frame closes its connection and affects nothing else.
 
 Bounds: a frame is checked against `FRAME_BYTES_MAX` before it is allocated, a stranger's against
-`HELLO_BYTES_MAX`; a connection whose send buffer passes `SEND_BUFFER_BYTES_MAX` is broken off
-(Raft's per-follower window keeps far below it); strangers have `HELLO_TIMEOUT_S` to introduce
-themselves, and if there are `strangers_max` the oldest one makes room for the next.
+`HELLO_BYTES_MAX`; a connection whose send buffer exceeds `SEND_BUFFER_BYTES_MAX` is aborted (Raft's
+per-follower window stays far below it); strangers have `HELLO_TIMEOUT_S` to send their `Hello`, and
+at `strangers_max` the oldest one is dropped for the next.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ logger = logging.getLogger("cute_logger.replication.peers.links")  # the release
 SEND_BUFFER_BYTES_MAX = 96 << 20
 BUFFER_BYTES_MIN = 64 << 10
 BUFFER_BYTES_KEPT = 2 << 20
-"""Largest receive buffer that is kept; a larger frame's buffer is given back."""
+"""Largest receive buffer that is kept; a larger frame's buffer is freed."""
 HELLO_BYTES_MAX = 4096
 """Size of a stranger's first frame: it is kept in memory, and there may be many strangers."""
 REFUSAL_BYTES_MAX = 4096
@@ -62,7 +62,7 @@ class Inbox(Protocol):
 
 
 class Hub(Protocol):
-    """The owner of all links, which decides who is welcome."""
+    """The owner of all links, which decides which nodes are admitted."""
 
     addresses: dict[str, Address]
     strangers: dict[Inbound, None]
@@ -83,15 +83,15 @@ class Hub(Protocol):
 
     def lost(self, link: Outbound) -> None: ...
     def refuse(self, peer: str, reason: str) -> None:
-        """Note that the node dialled is not `peer`."""
+        """Record that the node dialled is not `peer`."""
 
     def was_refused(self, peer: str, refusal: Refusal) -> None: ...
     def replaced(self, peer: str, succession: Succession) -> None:
-        """Note that `peer`, at its listed address, says that this cluster was replaced."""
+        """Record that `peer`, at its listed address, reports that this cluster was replaced."""
 
 
 class Refused(Exception):
-    """The node at the other end of a connection is not welcome."""
+    """The node at the other end of a connection is not admitted."""
 
     def __init__(self, refusal: Refusal) -> None:
         super().__init__(refusal.reason)
@@ -99,9 +99,10 @@ class Refused(Exception):
 
 
 class Inbound(asyncio.BufferedProtocol):
-    """A connection another node dialled: it only listens.
+    """A connection that another node dialled; it only receives.
 
-    Its buffer is used again and again: memory that is new costs more than what is read into it.
+    Owns the receive buffer, which is reused: allocating memory costs more than reading into it. No
+    message is delivered before the peer's `Hello` is accepted.
     """
 
     def __init__(self, peers: Hub) -> None:
@@ -184,7 +185,7 @@ class Inbound(asyncio.BufferedProtocol):
         loop.call_later(REFUSAL_LINGER_S, self.transport.abort)
 
     def _take_frames(self, held: memoryview) -> int:
-        """Hand every complete frame on, and return the bytes consumed."""
+        """Deliver every complete frame, and return the bytes consumed."""
         position = 0
         while len(held) - position >= FRAME_HEAD.size:
             size, digest = FRAME_HEAD.unpack_from(held, position)
@@ -216,7 +217,7 @@ class Inbound(asyncio.BufferedProtocol):
 
 
 class Outbound(asyncio.Protocol):
-    """A connection this node dialled: it only speaks."""
+    """A connection that this node dialled; it only sends."""
 
     def __init__(self, peers: Hub, peer: str, *, is_listed: bool = False) -> None:
         """`is_listed`: the log or the settings give this address, not just a caller's `Hello`."""
@@ -292,7 +293,7 @@ def turn_away(transport: asyncio.Transport, peer: str | None, reason: str) -> No
 
 
 def _watch(transport: asyncio.Transport) -> None:
-    """Have the kernel notice when the machine at the other end is gone."""
+    """Enable TCP keepalive to detect when the machine at the other end is gone."""
     raw = transport.get_extra_info("socket")
     if raw is not None and hasattr(socket, "TCP_KEEPIDLE"):
         raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)

@@ -1,9 +1,9 @@
 """A node's peers: which nodes it dials, and which it admits.
 
-Every node dials every other one and speaks only on the connection it dialled; it listens on those
+Every node dials every other one and sends only on the connection it dialled; it receives on those
 the others dialled (`links.py`). Of two connections from one node the newest wins, but a second node
-under an id that is in use is turned away. The log says whom a node dials and hears (`follow`). A
-node that is turned away is told why, and tries again more slowly.
+with an id that is in use is refused. The log determines the set of peers (`follow`). A refused node
+gets the reason, and retries with a longer delay.
 """
 
 from __future__ import annotations
@@ -37,12 +37,16 @@ DIAL_TIMEOUT_S = 1.0
 REDIAL_S = (0.05, 0.25)
 REFUSED_REDIAL_S = (0.4, 0.8)
 STRANGER_S = 3.0
-"""Time for which this node counts as no member after a member has refused it as a stranger."""
+"""Time for which this node considers itself a non-member after a member refused it as one."""
 GUESTS_MAX = 16
 
 
 class Peers:
-    """This node's links to all others."""
+    """This node's connections to all others: listening, dialling, admission and redialling.
+
+    Keeps at most one inbound and one outbound link per peer, and outlives the engine that it
+    reports to. A message to a peer without a link is dropped; Raft resends it.
+    """
 
     def __init__(
         self,
@@ -114,7 +118,7 @@ class Peers:
         return lambda: Knocking(handshakes, Inbound(self))
 
     def follow(self, members: Members) -> None:
-        """Speak with these members from now on, and nobody else. First called before `start`."""
+        """Connect to exactly these members from now on. First called before `start`."""
         if self._members is not None and self._members.disk_id != members.disk_id:
             # This node has a new disk id: peers must get a new `Hello` before any other message.
             for link in self.outbound.values():
@@ -179,7 +183,7 @@ class Peers:
             link.send(message)
 
     def lost(self, link: Outbound) -> None:
-        """Tell Raft that `link` broke, and dial again."""
+        """Notify Raft that `link` broke, and dial again."""
         if self.outbound.get(link.peer) is link:
             del self.outbound[link.peer]
             self.inbox.disconnected(link.peer)
@@ -215,7 +219,7 @@ class Peers:
                 await self._connect(peer, address)
 
     async def _connect(self, peer: str, address: Address) -> None:
-        """Connect to `peer`; a second connection to it ends itself. Raises OSError."""
+        """Connect to `peer`; a second connection to it closes itself. Raises OSError."""
         tls = self._certificates.current.to_nodes if self._certificates is not None else None
         member = self.members.newest.get(peer)
         is_listed = address in (member and member.address, self.members.initial_address(peer))
@@ -226,14 +230,14 @@ class Peers:
             self._note(peer, f"TLS failed with {address[0]}:{address[1]}: {reason_of(error)}")
             raise
         except ValueError as error:
-            # This is no address, but the peer's next one may be.
+            # This address is invalid, but the peer's next one may be valid.
             raise OSError(f"invalid address {address}") from error
 
     def _address_to_dial(self, peer: str, attempt: int) -> Address | None:
         """Return the address to dial: in turn the log's, the settings' and the peer's own.
 
-        If the log has this node itself elsewhere, the cluster has moved, or this is a copy of its
-        data, which must leave the original alone: then nobody is dialled where the log says.
+        If the log has a different address for this node, the cluster has moved, or this is a copy
+        of its data, which must not disturb the original: then the log's addresses are not dialled.
         """
         me = self.members.newest.get(self.node_id)
         is_here = me is None or me.address == self._advertise
@@ -288,13 +292,13 @@ class Peers:
         self.inbox.introduced(hello.node, hello)
 
     def _is_taken(self, hello: Hello, old: Inbound | None) -> bool:
-        """Return whether another living node has this id."""
+        """Return whether another running node has this id."""
         if hello.node == self.node_id:
             return True
         return old is not None and old.hello.disk_id != hello.disk_id
 
     def _is_elsewhere(self, hello: Hello, machine: str) -> bool:
-        """Return whether a known disk speaks from an address that log and settings lack.
+        """Return whether a known disk connects from an address in neither log nor settings.
 
         The node has moved, or this is a copy of its data; an operator has to say which: `cute
         cluster add`. The same port of the same machine is the same address, by whatever name.
@@ -306,7 +310,7 @@ class Peers:
         return (machine, hello.raft[1]) != (self._machines.get(hello.node), before.raft[1])
 
     def _receive_guest(self, hello: Hello) -> Refusal | None:
-        """Admit a *guest*: a member by a list that this node lacks so far, see `why_refused`."""
+        """Admit a *guest*: a member in a config that this node lacks so far; see `why_refused`."""
         if len(self.addresses) - len(self.members.newest.members) >= GUESTS_MAX:
             return Refusal("too many connected nodes that are not known members", is_stranger=False)
         self.addresses[hello.node] = hello.raft
@@ -314,7 +318,7 @@ class Peers:
         return None
 
     def refuse(self, peer: str, reason: str) -> None:
-        """Note that the node dialled is not `peer`, which may be at another address."""
+        """Record that the node dialled is not `peer`, which may be at another address."""
         self._refusals[peer] += 1
         self._note(peer, reason)
 
@@ -328,7 +332,7 @@ class Peers:
         logger.warning("refused a node", extra={"peer": node, "reason": reason})
 
     def was_refused(self, peer: str, refusal: Refusal) -> None:
-        """Note that `peer` refuses this node."""
+        """Record that `peer` refuses this node."""
         self._refusals[peer] += 1
         if refusal.is_stranger:
             now = asyncio.get_running_loop().time()
@@ -339,12 +343,12 @@ class Peers:
             logger.warning("another node refuses this one", extra=reason)
 
     def replaced(self, peer: str, succession: Succession) -> None:
-        """Fence this node if `succession` ends its cluster; its peers dial again, and are told."""
+        """Fence this node if `succession` ends its cluster; peers learn of it when they redial."""
         if heed(self.members, peer, succession):
             for link in self.inbound.values():
                 link.transport.abort()
 
     @property
     def is_stranger(self) -> bool:
-        """True if a member has lately refused this node as no member."""
+        """True if a member has recently refused this node as a non-member."""
         return asyncio.get_running_loop().time() < self._is_stranger_until
