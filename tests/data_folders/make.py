@@ -187,7 +187,7 @@ async def make_torn(folder: Path) -> None:
     await writer.replica.writes.create_stream("late", {}, timeout_s=WAIT_S)
     await writer.replica.writes.append(append("late", [record(1)]), timeout_s=WAIT_S)
     async with asyncio.timeout(WAIT_S):
-        while writer.replica._engine.machine.unwritten_bytes:
+        while writer.replica._engine.machine.backlog.unwritten_bytes:
             await asyncio.sleep(0.005)
     _save(folder, await facts(writer))
     sys.stdout.write("written\n")

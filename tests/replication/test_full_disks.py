@@ -93,7 +93,9 @@ async def written(cluster: Cluster) -> None:
     index = (await cluster.leader()).status.applied_index
     for node in cluster.running.values():
         machine = node._engine.machine
-        await until(lambda m=machine: m.applied_index >= index and not m.unwritten_bytes, "writes")
+        await until(
+            lambda m=machine: m.applied_index >= index and not m.backlog.unwritten_bytes, "writes"
+        )
 
 
 async def test_space_is_freed_on_disks_without_a_free_block(cluster: Cluster) -> None:
