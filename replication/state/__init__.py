@@ -1,1 +1,1 @@
-"""The replicated state machine: in memory, changed by `apply` alone."""
+"""The replicated state machine: held in memory, and changed only by `apply`."""

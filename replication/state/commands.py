@@ -4,9 +4,8 @@ An entry's payload, after its type byte, is a msgpack array of commands; each co
 array. Fields may be added at the end with a default, so that a newer node reads older entries; tags
 are never reused.
 
-Everything apply decides by is in here; apply never looks at a clock of its own. `timestamp` is the
-wall clock in ms as the proposing leader knew it: appends are stamped with it. `Tick` says how much
-time has passed.
+Commands carry every input that apply needs; apply never reads a clock. `timestamp` is the proposing
+leader's wall clock in ms, and appends are stamped with it. `Tick` advances log time.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ _Body: TypeAlias = Annotated[bytes, Meta(max_length=BODY_BYTES_MAX)]
 _Count: TypeAlias = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 _Epoch: TypeAlias = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 _Codec: TypeAlias = Annotated[int, Meta(ge=0, le=2**8 - 1)]
-"""Bounded like their fields in a batch, so that whatever decodes can be applied."""
+"""These types have the bounds of the batch fields, so any command that decodes can be applied."""
 
 
 _Partitions: TypeAlias = Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)]
@@ -45,7 +44,7 @@ Part: TypeAlias = tuple[str, int | str]
 class AppendBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     stream: str
     body: _Body
-    """Records as `storage.batches.record` packs them, then compressed as `codec` says."""
+    """Records packed by `storage.batches.record`, then compressed with `codec`."""
     count: _Count
     record_bytes_max: int
     timestamp: Timestamp
@@ -56,12 +55,14 @@ class AppendBatch(msgspec.Struct, frozen=True, array_like=True, tag=1):
     key: str | None
     """Idempotency key."""
     digest: bytes
-    """Digest of the uncompressed body: it tells a repeat from another batch under the same key or
-    sequence, however the node that it comes through compresses.
+    """Digest of the uncompressed body.
+
+    It distinguishes a duplicate from a different batch with the same key or sequence, regardless of
+    how the receiving node compresses it.
     """
     codec: _Codec = CODEC_NONE
     keyless: Number = 0
-    """Number of records without a key, which a compacted stream does not take."""
+    """Number of records without a key; a compacted stream refuses them."""
 
 
 class CreateStream(msgspec.Struct, frozen=True, array_like=True, tag=2):
@@ -69,7 +70,7 @@ class CreateStream(msgspec.Struct, frozen=True, array_like=True, tag=2):
     config: dict[str, int | str | bool]
     timestamp: Timestamp
     partitions: _Partitions | None = None
-    """Number of partitions; None is one, or as many as exist. From feature level 5 on."""
+    """Number of partitions; None means one, or the existing number. From feature level 5 on."""
 
 
 class DeleteStream(msgspec.Struct, frozen=True, array_like=True, tag=3):
@@ -81,15 +82,15 @@ class RegisterProducer(msgspec.Struct, frozen=True, array_like=True, tag=4):
     name: str | None
     timestamp: Timestamp
     held: _Holder | None = None
-    """Id and epoch that the producer must still hold to get the next. From feature level 5 on."""
+    """Id and epoch that must still be current to get the next epoch. From feature level 5 on."""
     is_kafka: bool = False
-    """True if a new id is to tell of its cluster. From feature level 6 on."""
+    """True if a new id must be specific to this cluster. From feature level 6 on."""
     transaction_ms: Number = 0
-    """Timeout of the producer's transactions; 0 if it names none. From feature level 6 on."""
+    """Timeout of the producer's transactions; 0 if not specified. From feature level 6 on."""
 
 
 class InitCluster(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """First command of a cluster's life: gives it its id."""
+    """The first command of a new cluster; assigns the cluster id."""
 
     cluster_id: str
     timestamp: Timestamp
@@ -100,13 +101,13 @@ class TrimStream(msgspec.Struct, frozen=True, array_like=True, tag=6):
     before: int
     timestamp: Timestamp
     stream_id: int | None = None
-    """Number of the stream meant, lest a later one of the same name be trimmed."""
+    """Id of the intended stream, so that a recreated stream is not trimmed."""
 
 
 class AlterStream(msgspec.Struct, frozen=True, array_like=True, tag=7):
     name: str
     changes: dict[str, int | str | bool]
-    """The settings that change; the others stay, whoever else changes them meanwhile."""
+    """Only the settings that change, so that concurrent changes to others are preserved."""
     timestamp: Timestamp
 
 
@@ -118,11 +119,11 @@ class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
     lease: Number | None
     timestamp: Timestamp
     stream_id: Number | None = None
-    """Number of the stream meant, not a later one of the same name. From feature level 2 on."""
+    """Id of the intended stream, to detect a recreated one. From feature level 2 on."""
     metadata: str = ""
-    """The consumer's own text, kept with the offset. From feature level 5 on, as the next two."""
+    """Consumer-defined text, stored with the offset. This and the next two fields need level 5."""
     leader_epoch: _Epoch | None = None
-    """Leader epoch of the record before the offset, if the consumer says it."""
+    """Leader epoch of the record before the offset, if the consumer supplies it."""
     may_be_ahead: bool = False
     """True if the offset may lie beyond the stream's end."""
     committer: Committer | None = None
@@ -130,7 +131,7 @@ class CommitOffset(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class AcquireLease(msgspec.Struct, frozen=True, array_like=True, tag=9):
-    """Take the lease, or renew it."""
+    """Acquire or renew the lease."""
 
     group: str
     stream: str
@@ -140,7 +141,7 @@ class AcquireLease(msgspec.Struct, frozen=True, array_like=True, tag=9):
 
 
 class ReleaseLease(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """Give the lease back: the one named, or whichever `member` holds."""
+    """Release the given lease, or the one that `member` holds."""
 
     group: str
     stream: str
@@ -155,15 +156,15 @@ class DeleteGroup(msgspec.Struct, frozen=True, array_like=True, tag=11):
 
 
 class Transact(msgspec.Struct, frozen=True, array_like=True, tag=12):
-    """A transaction, all or nothing: the appends in their order, then commits, then jobs."""
+    """An atomic transaction: the appends in order, then the commits, then the jobs."""
 
     appends: list[AppendBatch]
     """The appends, without idempotency keys of their own."""
     commits: list[CommitOffset]
     key: str | None
-    """Idempotency key of the whole."""
+    """Idempotency key of the whole transaction."""
     digest: bytes
-    """Digest of the effects, without leases and conditions: a repeat may have a newer lease."""
+    """Digest of the effects, without leases and conditions: a retry may have a newer lease."""
     timestamp: Timestamp
     jobs: list[DoneJobs] = []
     """Jobs that the transaction finishes. From feature level 4 on."""
@@ -174,10 +175,10 @@ class Transact(msgspec.Struct, frozen=True, array_like=True, tag=12):
 class CompactStream(msgspec.Struct, frozen=True, array_like=True, tag=13):
     name: str
     stream_id: Number
-    """Number of the stream meant, not a later one of the same name."""
+    """Id of the intended stream, to detect a recreated one."""
     run: CompactedRun | None
     cleaned_until: Number
-    """Offset below which each key is there once, if this ends a pass; else 0."""
+    """Offset below which each key occurs once, if this ends a pass; else 0."""
     timestamp: Timestamp
 
 
@@ -190,7 +191,7 @@ class CreateIndex(msgspec.Struct, frozen=True, array_like=True, tag=14):
     on: str
     timestamp: Timestamp
     replaces: bool = True
-    """True to replace one of this name on something else; False counts from feature level 6 on."""
+    """True to replace a same-named index on another value. False is honoured from level 6 on."""
 
 
 class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
@@ -200,7 +201,7 @@ class DropIndex(msgspec.Struct, frozen=True, array_like=True, tag=15):
 
 
 class RaiseLevel(msgspec.Struct, frozen=True, array_like=True, tag=16):
-    """Raise the feature level for all later commands: every member knows it."""
+    """Raise the feature level for all later commands, once every member supports it."""
 
     level: Level
     timestamp: Timestamp
@@ -210,7 +211,7 @@ class Tick(msgspec.Struct, frozen=True, array_like=True, tag=17):
     """Set log time for all later commands."""
 
     timestamp: Timestamp
-    """Log time, ms; only the difference from the last tick has a meaning."""
+    """Log time in ms; only the difference from the previous tick is meaningful."""
 
 
 class CreateToken(msgspec.Struct, frozen=True, array_like=True, tag=18):
@@ -226,23 +227,23 @@ class DeleteToken(msgspec.Struct, frozen=True, array_like=True, tag=19):
 
 
 class EndSegment(msgspec.Struct, frozen=True, array_like=True, tag=21):
-    """End the newest segment of a stream, unless something was appended since."""
+    """Seal the newest segment of a stream, unless it grew after the leader's check."""
 
     name: str
     stream_id: Number
-    """Number of the stream meant, not a later one of the same name."""
+    """Id of the intended stream, to detect a recreated one."""
     end_offset: Number
-    """The stream's next offset when the leader looked."""
+    """The stream's next offset at the time of the leader's check."""
     timestamp: Timestamp
 
 
 class OfferJobs(msgspec.Struct, frozen=True, array_like=True, tag=22):
-    """Records that the leader read, for a group's workers. From level 4 on, as is `WorkJobs`."""
+    """Offer records that the leader read to a group's workers. This and `WorkJobs` need level 4."""
 
     group: str
     stream: str
     stream_id: Number
-    """Number of the stream meant, not a later one of the same name."""
+    """Id of the intended stream, to detect a recreated one."""
     start: Number
     end: Number
     """End of the range `[start, end)`, all of whose records are listed."""
@@ -257,33 +258,33 @@ class WorkJobs(msgspec.Struct, frozen=True, array_like=True, tag=23):
     group: str
     stream: str
     member: str
-    """The worker's name, for people to read."""
+    """The worker's name, for display only."""
     done: list[LeasedJobs]
     kept: list[LeasedJobs]
-    """Jobs that the worker is still at."""
+    """Jobs that the worker is still processing."""
     returned: list[ReturnedJobs]
     take: Number
-    """Number of new jobs wanted, at most."""
+    """Maximum number of new jobs to take."""
     ttl_ms: Number
-    """Time from now for which the worker has the new and the kept jobs to itself."""
+    """Lease duration, from now, for the new and the kept jobs."""
     timestamp: Timestamp
     begun: list[LeasedJobs] = []
-    """Jobs taken ahead that the worker begins now. From feature level 6 on, as is the next."""
+    """Prefetched jobs that the worker starts now. This and the next field need feature level 6."""
     is_ahead: bool = False
-    """True if the worker takes the new jobs ahead, and says later which it begins."""
+    """True if the worker prefetches the new jobs, and reports later which ones it starts."""
 
 
 class AddPartitions(msgspec.Struct, frozen=True, array_like=True, tag=24):
-    """Give a stream more partitions. Proposed from feature level 5 on, as are the next two."""
+    """Add partitions to a stream. This and the next two commands need feature level 5."""
 
     name: str
     partitions: _Partitions
-    """Number of partitions that the stream is to have in all."""
+    """New total number of partitions."""
     timestamp: Timestamp
 
 
 class MarkTransaction(msgspec.Struct, frozen=True, array_like=True, tag=25):
-    """A producer begins a transaction, or gives it up; `Transact` commits it."""
+    """Begin or abort a producer's transaction; `Transact` commits it."""
 
     producer: _Holder
     is_open: bool
@@ -299,12 +300,12 @@ class ForgetOffset(msgspec.Struct, frozen=True, array_like=True, tag=26):
 
 
 class PutGroup(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Replace the roster of a Kafka group. From feature level 6 on, as are the next four."""
+    """Replace a Kafka group's metadata. This and the next four commands need feature level 6."""
 
     name: str
     roster: Roster
     removed: list[str] | None
-    """Ids of the members that go, if `roster` has only the new and changed ones; else None."""
+    """Ids of the members to remove, if `roster` lists only new and changed ones; else None."""
     timestamp: Timestamp
 
 
@@ -330,12 +331,12 @@ class RefuseParts(msgspec.Struct, frozen=True, array_like=True, tag=33):
 
 
 class EndTransaction(msgspec.Struct, frozen=True, array_like=True, tag=34):
-    """Commit or abort the transaction whose parts are held (`kafka/held.py`)."""
+    """Commit or abort an open Kafka transaction (`kafka/held.py`)."""
 
     producer: _Holder
     commits: bool
     is_begun: bool
-    """True if the producer began one since its last ended: it counts even without parts."""
+    """True if the producer began a transaction since its last one ended; it may be empty."""
     timestamp: Timestamp
 
 
@@ -381,7 +382,7 @@ def encode_commands(commands: list[Command]) -> bytes:
 
 
 def check_readable(command: Command) -> None:
-    """Raise InvalidRequest for a command that no node could decode: it would stop all of them."""
+    """Raise InvalidRequest for a command that cannot be decoded: it would stop every node."""
     try:
         _decoder.decode(_encoder.encode([command]))
     except msgspec.ValidationError as error:

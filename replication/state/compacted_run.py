@@ -1,4 +1,4 @@
-"""The result of compacting some of a stream's segments, as the log and checkpoints name it."""
+"""The result of compacting some of a stream's segments, as stored in the log and checkpoints."""
 
 from __future__ import annotations
 
@@ -15,16 +15,16 @@ from ...storage.segments.offset_index import POSITION_MAX
 
 
 class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
-    """Consecutive sealed segments that become one, and the leader's result for them.
+    """Consecutive sealed segments that are merged into one, and the leader's result.
 
-    Every node makes the same of the same segments and bitmap. Size, records and digests are there
-    to compare.
+    Every node produces the same output from the same segments and bitmap. The size, record count
+    and digests let a node verify its result against the leader's.
     """
 
     inputs: Annotated[list[SegmentName], Meta(min_length=1)]
     end_offset: Number
     """Offset at which the last input ends."""
-    bitmap: bytes = msgspec.field(name="mask")  # as dumps name it
+    bitmap: bytes = msgspec.field(name="mask")  # the name in dumps
     """Bitmap of kept records, packed by `storage.compaction.bitmap`."""
     size_bytes: Annotated[int, Meta(ge=BATCH_HEADER_SIZE, le=POSITION_MAX)]
     records: Number
@@ -33,11 +33,11 @@ class CompactedRun(msgspec.Struct, frozen=True, array_like=True):
     bridge: Digest
     """Chain digest that the batch after the run carries."""
     first_offset: Number = 0
-    """Offset of the first kept record; 0 if there is none, or an older build does not say."""
+    """Offset of the first kept record; 0 if there is none, or an older build omitted it."""
     keeps_places: bool = False
-    """True if merged records keep their places in the one order: from feature level 6 on."""
+    """True if merged records keep their global order positions. From feature level 6 on."""
     side: Number = 0
-    """Id of the side stream, if the run settles a link: it has no bitmap. From level 6 on."""
+    """Id of the staging stream if the run materializes a link (no bitmap). From level 6 on."""
 
     @property
     def base_offset(self) -> int:

@@ -1,8 +1,7 @@
-"""Idempotency keys: an append under a known key gets the first receipt again.
+"""Idempotency keys: an append with a known key gets the original receipt.
 
-Like that of producers (`producers.py`) this table is part of the replicated state: it changes only
-in apply, expires by log time, and evicts in log order, so every replica remembers and forgets the
-same.
+Like the producer table (`producers.py`), this table is part of the replicated state: it changes
+only in apply, expires by log time, and evicts in log order, so every replica has the same keys.
 """
 
 from __future__ import annotations
@@ -18,17 +17,17 @@ from ..errors import IdempotencyConflict, Refused
 
 
 def body_digest(body: Buffer) -> bytes:
-    """Return the digest that tells a batch's uncompressed `body` from another's."""
+    """Return the digest that identifies a batch's uncompressed `body`."""
     return xxhash.xxh3_128_digest(body)
 
 
 def kafka_digest(count: int) -> bytes:
-    """Return a Kafka batch's digest, its count: a client may pack the same records differently."""
+    """Return a Kafka batch's digest: just its count, since a retry may be packed differently."""
     return count.to_bytes(16, "big")
 
 
 class Appended(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The facts of an append from which its receipt is made."""
+    """The data needed to build an append's receipt."""
 
     first_offset: int
     count: int
@@ -49,7 +48,7 @@ class KeyTable:
         self.window_ms = window_ms
         self.entries_max = entries_max
         self.forgotten_until = 0
-        """Log time of the newest key that was dropped before its window was over."""
+        """Log time of the newest key that was evicted before its window ended."""
         self._entries: OrderedDict[str, Appended] = OrderedDict()
 
     def __len__(self) -> int:
@@ -61,7 +60,7 @@ class KeyTable:
         return next(iter(self._entries.values())).log_time
 
     def resize(self, window_ms: int, entries_max: int, log_time: int) -> None:
-        """Change the bounds. A longer window does not bring back what the shorter one dropped."""
+        """Change the bounds. A longer window does not restore keys that have already expired."""
         if window_ms > self.window_ms:
             self.forgotten_until = self.window_start(log_time)
         self.window_ms, self.entries_max = window_ms, entries_max
@@ -98,7 +97,7 @@ class KeyTable:
             entries.popitem(last=False)
 
     def date_back(self, now: int) -> None:
-        """Move all log times that are later than `now` back to it."""
+        """Clamp all log times to at most `now`."""
         self.forgotten_until = min(self.forgotten_until, now)
         for key, appended in reversed(self._entries.items()):
             if appended.log_time <= now:

@@ -12,19 +12,20 @@ from .recent import Recent
 from .stream import Stream
 
 PendingRun: TypeAlias = tuple[int, CompactedRun]
-"""A stream's id, and a compaction that its files have yet to undergo."""
+"""A stream's id, and a compaction run that is not yet applied to its files."""
 COMPACTIONS_MAX = 64
-"""Number of pending compaction runs at which apply pauses; those that settle links do not count."""
+"""Number of pending compaction runs at which apply pauses; runs that materialize links are exempt.
+"""
 
 
 class Unwritten:
-    """One stream's applied batches and trims, on their way to its files."""
+    """One stream's applied batches and trims that are not yet written to its files."""
 
     __slots__ = ("end_offset", "is_emptied", "log_start_offset", "runs", "size_bytes")
 
     def __init__(self) -> None:
         self.runs: list[list[Batch]] = [[]]
-        """Batches by segment: the first list extends the newest, each other begins its own.
+        """Batches by segment: the first list extends the newest segment; each other starts one.
 
         If the last list is empty, its segment is too.
         """
@@ -34,7 +35,7 @@ class Unwritten:
         self.log_start_offset = 0
         """Offset to trim to once the batches are written; 0 if there was no trim."""
         self.is_emptied = False
-        """True if all records were trimmed: the newest segment goes too."""
+        """True if all records were trimmed, so the newest segment is removed too."""
 
     def end_segment(self) -> None:
         self.runs.append([])
@@ -57,28 +58,29 @@ class DiskBacklog:
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         self._recent = recent
         self.unwritten: defaultdict[int, Unwritten] = defaultdict(Unwritten)
-        """Applied batches and trims on their way to the streams' files, by stream id."""
+        """Applied batches and trims that are not yet written, by stream id."""
         self.unwritten_bytes = 0
         self.has_unwritten_link = False
-        """True if a link is among them: only the files can resolve it."""
+        """True if an unwritten batch is a link, which can only be resolved from the files."""
         self.created: list[Stream] = []
         self.deleted: list[int] = []
-        """Ids of deleted streams whose files are still there."""
+        """Ids of deleted streams whose files still exist."""
         self.dropped = False
-        """True if the files of trimmed segments or deleted streams are still there."""
+        """True if files of trimmed segments or deleted streams still exist."""
         self.compactions: deque[PendingRun] = deque()
-        """Compactions agreed upon, in their order, that are not yet done to the streams' files."""
+        """Committed compaction runs that are not yet applied to the files, in log order."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
     @property
     def is_full(self) -> bool:
-        """True if so much waits for the disk that nothing more may be applied."""
+        """True if the backlog is so large that apply must pause."""
         return self.unwritten_bytes >= self._unwritten_bytes_max or self.has_too_many_runs
 
     @property
     def has_too_many_runs(self) -> bool:
-        """True if so many compactions wait that nothing is applied."""
-        # Settling waits for room on the disk, which only a trim or a deletion may bring.
+        """True if so many compaction runs are pending that apply must pause."""
+        # Materializing a link may wait for disk space, which only an applied trim or deletion
+        # frees.
         runs = self.compactions
         return len(runs) >= COMPACTIONS_MAX and (
             sum(not run.side for _, run in runs) >= COMPACTIONS_MAX
@@ -96,13 +98,13 @@ class DiskBacklog:
         self.unwritten[stream.id].end_segment()
 
     def trim(self, stream: Stream) -> None:
-        """Have the files trimmed to the stream's log start offset."""
+        """Queue a trim of the files to the stream's log start offset."""
         unwritten = self.unwritten[stream.id]
         unwritten.log_start_offset = stream.log_start_offset
         unwritten.is_emptied = not stream.segments.size_bytes
 
     def delete(self, stream: Stream) -> None:
-        """Drop a deleted stream's pending work, and have its files removed."""
+        """Drop a deleted stream's pending work, and queue its files for removal."""
         self.compactions = deque(each for each in self.compactions if each[0] != stream.id)
         self._recent.forget_stream(stream.id)
         self.unwritten_bytes -= self.unwritten.pop(stream.id, Unwritten()).size_bytes
@@ -112,7 +114,7 @@ class DiskBacklog:
     # ---- progress of the disk
 
     def take_unwritten(self) -> dict[int, Unwritten]:
-        """Return and reset the work that waits for the files; `written` counts it off."""
+        """Return and clear the unwritten work; call `written` once it is in the files."""
         taken, self.unwritten = dict(self.unwritten), defaultdict(Unwritten)
         self.has_unwritten_link = False
         return taken

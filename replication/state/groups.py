@@ -1,21 +1,21 @@
-"""Consumer groups: how far each has come in each stream, and the lease to say so.
+"""Consumer groups: each group's committed offset in each stream, and the lease to commit it.
 
-A *position* is one group's place in one stream: the committed offset and the lease on it. All of it
-is replicated state, changed in apply only.
+A *position* is one group's state in one stream: the committed offset and the lease on it. All of it
+is replicated state, changed only in apply.
 
-- A committed offset never expires. It stays when its stream is trimmed, and goes with the stream.
-- A lease is a number larger than all before it. Whoever holds the newest one of a position commits;
-  any other commit is refused, one without a lease too while the lease has not expired.
-- An expired lease is as good as before until somebody else asks for it or commits without one: its
-  holder was slow, but nobody has begun in its place.
-- Under a lease a committed offset does not go back: a late copy of an older commit cannot undo a
-  newer one. To go back, commit without a lease.
-- Instead of one member at a time, many workers may share a stream (`jobs/`). Then the offset is
-  that of the first record that is not done. A lease or a commit ends that; both are refused while
-  a worker has a record.
+- A committed offset never expires. It survives trims, and is deleted with its stream.
+- Lease ids increase monotonically. Only the holder of a position's newest lease can commit; a
+  commit without a lease is also refused until that lease expires.
+- An expired lease stays valid until another member acquires the lease or commits without one: its
+  holder was slow, but no other member has taken over.
+- Under a lease the committed offset never decreases, so a delayed copy of an older commit cannot
+  undo a newer one. To rewind, commit without a lease.
+- Instead of one member at a time, many workers may share a stream (`jobs/`). The offset is then
+  that of the first unfinished record. A lease or a commit ends this mode; both are refused while a
+  worker holds a record.
 
-Leases expire by a count of the log time that passes from one entry that concerns groups to the
-next. At feature level 1 these entries' timestamps tell it.
+Leases expire by a clock that accumulates the log time between entries that concern groups. At
+feature level 1 it uses those entries' timestamps.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ from .positions import Copy, Lease, Position, PositionTable, Row
 from .stream import Stream
 
 IN_STREAM_SURE = 1_000
-"""Positions that a stream may have, however many the others have."""
+"""Number of positions guaranteed to each stream, regardless of the cluster-wide limit."""
 
 
 class GroupMeta(msgspec.Struct, frozen=True, array_like=True, tag=5):
-    """The groups' clock and lease counter, as a checkpoint keeps them."""
+    """The groups' clock and lease counter, as stored in a checkpoint."""
 
     time_ms: Number
     last_timestamp: Timestamp | None
@@ -59,10 +59,16 @@ _NOWHERE = Position()
 
 
 class GroupTable:
+    """All groups' positions, leases and job queues, and the clock by which leases expire.
+
+    The clock never goes back, and lease ids are never reused. A position is used either by one
+    lease holder or by workers, never by both at once. The module docstring has the rules.
+    """
+
     def __init__(self) -> None:
         self.feature_level = levels.FIRST_LEVEL
         self.time_ms = 0
-        """The leases' clock: ms since the first entry that concerned groups, as entries told."""
+        """The lease clock: ms accumulated since the first entry that concerned groups."""
         self._last_timestamp: int | None = None
         self._next_lease = 1
         self.position_table = PositionTable()
@@ -129,7 +135,7 @@ class GroupTable:
         if commit.lease is not None:
             if lease is None or lease.id != commit.lease:
                 return self._lost(lease)
-            # An attempt that was given up may arrive late, and must not undo a later commit.
+            # An abandoned attempt may arrive late, and must not undo a later commit.
             if position.offset is not None and _goes_back(
                 commit, position.offset, position.metadata
             ):
@@ -144,9 +150,9 @@ class GroupTable:
         return None
 
     def commit(self, commit: CommitOffset, stream: Stream, index: int, term: int) -> CommitReceipt:
-        """Carry out a commit for which there is no refusal."""
+        """Apply a commit that `refusal_of` has accepted."""
         position = self.find(commit.group, commit.stream) or _NOWHERE
-        # A commit without a lease ends an expired one, lest its holder overwrite the offset.
+        # A commit without a lease ends an expired one, so its holder cannot overwrite the offset.
         lease = position.lease if commit.lease is not None else None
         self.jobs.forget(commit.group, commit.stream)
         offset, negative = (commit.offset, None) if commit.offset >= 0 else (None, commit.offset)
@@ -161,7 +167,7 @@ class GroupTable:
     def acquire(
         self, command: AcquireLease, stream: Stream, index: int, term: int
     ) -> LeaseGrant | Refused:
-        """Renew the member's lease, or grant it a new one if nobody holds the position."""
+        """Renew the member's lease, or grant a new one if the position is free."""
         position = self.find(command.group, command.stream)
         if position is None and (full := self._full(command.stream)) is not None:
             return full
@@ -174,7 +180,7 @@ class GroupTable:
         if lease is None or lease.member != command.member:
             lease_id = self.next_lease()
         else:
-            # A renewal keeps its number: else a repeat whose answer was lost would fence itself.
+            # A renewal keeps its id; otherwise a retry after a lost response would fence itself.
             lease_id = lease.id
         self.jobs.forget(command.group, command.stream)
         lease = Lease(lease_id, command.member, self.time_ms + command.ttl_ms)
@@ -196,7 +202,7 @@ class GroupTable:
         )
 
     def release(self, command: ReleaseLease) -> Refused | None:
-        """End a lease. A lease that nobody holds is no error: a repeat finds it so."""
+        """End a lease. It is not an error if there is none, so that a retry succeeds."""
         position = self.find(command.group, command.stream)
         lease = position.lease if position is not None else None
         if position is None or lease is None:
@@ -215,7 +221,7 @@ class GroupTable:
         return self._next_lease - 1
 
     def skip_leases(self, count: int, least: int) -> None:
-        """Never give the next `count` leases to anybody, nor any below `least`."""
+        """Skip the next `count` lease ids, and all ids below `least`."""
         self._next_lease = max(self._next_lease + count, least)
 
     def _lost(self, lease: Lease | None) -> LeaseLost:
@@ -230,7 +236,7 @@ class GroupTable:
     # ---- jobs
 
     def _shared(self, group: str, stream: str) -> LeaseLost | None:
-        """Return the refusal of the whole position while a worker has some of its records."""
+        """Return a refusal for the whole position while a worker holds any of its records."""
         queue = self.jobs.find(group, stream)
         held = queue.held(self.time_ms) if queue is not None else None
         if held is None:
@@ -293,7 +299,7 @@ class GroupTable:
         return None
 
     def forget(self, group: str, stream: str) -> Refused | None:
-        """Forget one position. A missing one is no error: a repeat finds it so."""
+        """Delete one position. A missing one is not an error, so that a retry succeeds."""
         position = self.find(group, stream)
         if position is None:
             return None
@@ -313,7 +319,7 @@ class GroupTable:
         self.position_table.remove(group, stream)
 
     def _full(self, stream: str) -> Refused | None:
-        """Return the refusal of a new position, after dropping those of only an expired lease."""
+        """Return the refusal of a new position, after evicting those with only an expired lease."""
         if self._reached(stream) is None:
             return None
         for group, name, position in self.position_table.uncommitted():
@@ -337,7 +343,7 @@ class GroupTable:
         return GroupMeta(self.time_ms, self._last_timestamp, self._next_lease)
 
     def dump(self) -> Copy:
-        """Copy the positions quickly, for `rows_of`."""
+        """Return a shallow copy of the positions, for `rows_of`."""
         return self.position_table.dump()
 
     def load_meta(self, meta: GroupMeta) -> None:
@@ -350,7 +356,7 @@ class GroupTable:
 
 
 def _goes_back(commit: CommitOffset, offset: int, metadata: str) -> bool:
-    """Compare a commit with a position; in the one order the metadata counts within an entry."""
+    """Return whether a commit rewinds; in the global order, metadata breaks ties in an entry."""
     if commit.offset == offset and is_order(commit.stream):
         return commit.metadata < metadata
     return commit.offset < offset
@@ -395,7 +401,7 @@ def describe(
         held,
         index,
         position.metadata,
-        # Some clients commit with the epoch that they were told, which would be refused for ever.
+        # Some clients commit with the epoch returned here; a former one would always be refused.
         None if stream.epochs.is_former(position.leader_epoch or 0) else position.leader_epoch,
         jobs,
         position.negative_offset,

@@ -1,6 +1,6 @@
 """Definitions of secondary indexes, part of the replicated state.
 
-Their contents are not: every node builds those for itself
+Index contents are not replicated: each node builds its own
 (`replication/streams/indexes/indexer.py`).
 """
 
@@ -16,22 +16,22 @@ from ..model.limits import LIMITS
 BTREE: Final = "btree"
 BLOOM: Final = "bloom"
 INDEXES_MAX: Final = LIMITS["indexes"].most
-"""Secondary indexes of one stream, at most."""
+"""Maximum number of secondary indexes per stream."""
 
 
 @dataclass(frozen=True, slots=True)
 class IndexDefinition:
     id: Number
-    """A number that is drawn anew whenever the definition changes, and never used again."""
+    """A unique id, reassigned whenever the definition changes and never reused."""
     kind: str
     on: str
-    """The value indexed, as `storage.indexes.values.source_of` takes it; else it stays empty."""
+    """The indexed value, parsed by `storage.indexes.values.source_of`; invalid means no entries."""
 
 
 def refusal_to_replace(
     stream: str, name: str, known: IndexDefinition | None, on: str
 ) -> InvalidRequest | None:
-    """Return a refusal if the `known` secondary index is on something else than `on`.
+    """Return a refusal if the `known` secondary index is on a value other than `on`.
 
     Conditions may rely on it, so it is replaced only on request.
     """
@@ -46,7 +46,7 @@ def refusal_to_replace(
 
 @dataclass(frozen=True, slots=True)
 class IndexInfo:
-    """A secondary index as one node has it."""
+    """The state of a secondary index on one node."""
 
     name: str
     kind: str

@@ -1,23 +1,24 @@
-"""The replicated state machine: streams, producers, idempotency keys, groups, and the one function
-that changes them.
+"""The replicated state machine: streams, producers, idempotency keys and groups.
 
-`apply` runs on the event loop and only in memory: it decides (is it a repeat? then limits, then
-conditions), numbers the records, builds the batch and says whether it begins a segment. The batch's
-bytes go to the stream's file later, in `StreamFiles`; until then they are served from `Recent`, and
-after a crash the write-ahead log brings them back.
+`apply` is the only function that changes them. It runs on the event loop and only in memory: it
+checks a command (duplicates, then limits, then conditions), assigns offsets, builds the batch and
+decides whether it starts a segment. `StreamFiles` writes the batch to the stream's file later;
+until then it is served from `Recent`, and after a crash it is recovered from the write-ahead log.
 
-Deterministic: no clock, no randomness, no set order, no local setting takes part in a decision.
-Total: whatever a committed entry holds, the answer is a result or a refusal, never an exception.
+Apply is deterministic: no decision depends on a clock, randomness, set order or a local setting. It
+is also total: any committed entry yields a result or a refusal, never an exception.
 
 Large Kafka transactions go through three stages:
 
-    hold     batches go to a *side stream*: one per transaction and partition, which no name finds
-    commit   the partition gets a link (`storage/batches/link.py`) for each segment of the side
-    settle   a segment with the side's batches takes the link's place, as in a compaction
+- Hold: batches go to a hidden *staging stream* (`side` in the code), one per transaction and
+  partition.
+- Commit: the partition gets a *link* (`storage/batches/link.py`), a reference to a staged segment,
+  for each segment of the staging stream.
+- Materialize (`settle`): a segment with the staged batches replaces the link, as in a compaction.
 
-To the disk, checkpoints, snapshots and repair a side is a stream like any other. It goes once no
-open transaction, link or pending run needs it. Pending runs differ from node to node, so no
-decision of apply depends on which sides exist.
+The disk, checkpoints, snapshots and repair treat a staging stream like any other. It is deleted
+once no open transaction, link or pending run needs it. Pending runs differ between nodes, so no
+decision of apply depends on which staging streams exist.
 """
 
 from __future__ import annotations
@@ -115,11 +116,12 @@ from .tokens import TokenTable
 from .transactions import Transacted, TransactionTable, Trial
 
 STEP_BACK_MS_MAX = 10_000
-"""Largest lag of a new leader's clock for which a stream's stamps stand still instead of going
-back. Beyond it they do go back: a clock was wrong.
+"""Largest lag of a new leader's clock for which a stream's timestamps are held constant.
+
+With a larger lag a clock was wrong, and the timestamps do go back.
 """
 LINK_BYTES_MIN = 4 << 20
-"""Least size limit of a side's segments: their number bounds the time that a commit takes."""
+"""Lower bound on a staging stream's segment size: commit time grows with the segment count."""
 _NO_SIDES: Mapping[str, int] = MappingProxyType({})
 
 
@@ -128,8 +130,8 @@ class StateMachine:
 
     Nodes that have applied the same entries have the same state. Only `backlog`, `recent` and
     `changed` are local to a node, and no handler's result depends on them. The tables (groups,
-    producers, open transactions, tokens) enforce their own rules; a handler finds what a command
-    names, and updates the tables that it affects.
+    producers, open transactions, tokens) enforce their own rules; a handler looks up what a command
+    refers to, and updates the tables that it affects.
     """
 
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
@@ -137,7 +139,7 @@ class StateMachine:
         self.backlog = DiskBacklog(recent, unwritten_bytes_max)
         self.streams: dict[str, Stream] = {}
         self.sides: dict[int, Stream] = {}
-        """The side streams of large transactions, by id."""
+        """The staging streams of large transactions, by id."""
         self.feature_level = levels.FIRST_LEVEL
         """The level that bounds what apply does and the leader proposes (`levels.py`)."""
         self.log_time = 0
@@ -151,10 +153,10 @@ class StateMachine:
         self.next_stream_id = 1
         self.first_epochs = FirstEpochs()
         self.append_bytes_max = policy.APPEND_BYTES
-        """Limit of an append or a transaction. It never falls, or a repeat might be refused."""
+        """Size limit of an append or a transaction. It never decreases, so retries still fit."""
         self.next_index_id = 1
         self.index_changes = 0
-        """Counter that rises whenever a secondary index or a stream comes or goes."""
+        """Counter that increases whenever a secondary index or a stream is created or removed."""
         self.removals = Removals()
         self.held = HeldTable(
             self.streams, self.producers, self.rosters, self._write_aside, self._note_unused_sides
@@ -163,7 +165,7 @@ class StateMachine:
         self.applied_index = 0
         self.applied_term = 0
         self.members: Config | None = None
-        """The members as of the applied index; None until the log names some."""
+        """The members as of the applied index; None until the log has a membership entry."""
         self.members_index = 0
         self.transactions = TransactionTable()
         self.tokens = TokenTable()
@@ -177,7 +179,8 @@ class StateMachine:
         for item in decode_commands(command) if command is not None else ():
             if self.feature_level < levels.LOG_TIME:
                 self.log_time = max(self.log_time, item.timestamp)
-            # Repeats come first: an append that is there stays a success, whatever changed since.
+            # Check for duplicates first: a successful append stays a success, whatever changed
+            # since.
             repeat = self.repeat_of(item)
             done = repeat or self._HANDLERS[type(item)](self, item, index, term)
             results.append(done)
@@ -187,20 +190,20 @@ class StateMachine:
         return results
 
     def ready(self) -> bool:
-        """Return whether more may be applied, or False if too much waits for the disk."""
+        """Return whether more entries may be applied: False while the disk backlog is full."""
         return not self.backlog.is_full
 
     def settle(self, index: int, config: Config) -> None:
-        """Take `config` as the members; its entry, at Raft index `index`, is applied next."""
+        """Apply the membership `config`; its entry, at Raft index `index`, is applied next."""
         self.members, self.members_index = config, index
 
     def fork(self, index: int, term: int, timestamp: int) -> None:
-        """Note that another cluster may have gone on from here; `index` is applied next."""
+        """Note that another cluster's history may diverge from here; `index` is applied next."""
         if self.feature_level < levels.STREAM_EPOCHS:
             return
         self.producers.fork(index)
         self.held.lose_all()
-        # Kafka's consumers join again, and so go back to the offsets that this data has.
+        # Kafka consumers then rejoin, and so return to the offsets committed in this data.
         for group in list(self.rosters.by_group):
             self.rosters.forget(group)
         for name, stream in self.streams.items():
@@ -217,13 +220,13 @@ class StateMachine:
             self.streams[stream.name] = stream
 
     def with_sides(self) -> list[Stream]:
-        """Return everything that has files: the streams, then the side streams."""
+        """Return everything that has files: the streams, then the staging streams."""
         return [*self.streams.values(), *self.sides.values()]
 
     # ---- appends and transactions
 
     def repeat_of(self, command: Command) -> FirstReceipt | Refused | None:
-        """Return the answer to `command` if it repeats or clashes with an earlier one."""
+        """Return the result of `command` if it duplicates or conflicts with an earlier one."""
         return repeat_of(
             command,
             self.streams,
@@ -246,7 +249,7 @@ class StateMachine:
         return receipt(stream.name, stream.identity, appended, duplicate=False)
 
     def write(self, stream: Stream, command: AppendBatch, index: int, term: int) -> Appended:
-        """Append a batch for which there is no refusal."""
+        """Append a batch that has passed all checks."""
         is_timed = self.feature_level >= levels.LOG_TIME
         last, timestamp = stream.last_timestamp or 0, command.timestamp
         if timestamp < last and (not is_timed or last - timestamp <= STEP_BACK_MS_MAX):
@@ -254,7 +257,7 @@ class StateMachine:
         at = self.log_time if is_timed else timestamp
         newest = command.max_timestamp
         producer_id, epoch, sequence = command.producer or (None, 0, 0)
-        # A commit notes a link just before its batch. The codec does not tell: commands name any.
+        # A commit records a link just before its batch. Any command could claim the link codec.
         is_link = stream.links and stream.links[-1].base_offset == stream.next_offset
         batch = build_batch(
             command.body,
@@ -298,7 +301,7 @@ class StateMachine:
     def _transact(
         self, command: Transact, index: int, term: int, sides: Mapping[str, int] = _NO_SIDES
     ) -> TransactionReceipt | Refused:
-        """Write all or nothing. An append to a stream in `sides` stands for that side's batches."""
+        """Write all or nothing. An append to a stream in `sides` represents its staged batches."""
         self.groups.tick(self._lease_time(command))
         refusal = self.refusal_of_transaction(command, term)
         if refusal is not None:
@@ -503,7 +506,7 @@ class StateMachine:
             self.backlog.end_segment(stream)
 
     def _compact(self, command: CompactStream, index: int, term: int) -> bool | Refused:
-        """Replace the run's segments; False if they changed since the leader looked at them."""
+        """Replace the run's segments; return False if they changed since the leader read them."""
         stream = self.streams.get(command.name)
         if stream is None or command.stream_id != stream.id:
             return unknown_stream(command.name)
@@ -522,9 +525,9 @@ class StateMachine:
         return True
 
     def compacted(self, stream_id: int, done: Callable[[CompactedRun], bool]) -> None:
-        """Note that a stream's files have undergone the runs that are `done`.
+        """Note that the runs that are `done` have been applied to a stream's files.
 
-        Those runs no longer hold up trims of the files, or the removal of side streams.
+        Those runs no longer block trims of the files, or the removal of staging streams.
         """
         self.backlog.compacted(stream_id, done)
         for stream in self.streams.values():
@@ -535,11 +538,11 @@ class StateMachine:
     # ---- groups
 
     def _lease_time(self, command: Command) -> int:
-        """Return the time of `command` by which leases are measured."""
+        """Return the time of `command` on the lease clock's time base."""
         return command.timestamp if self.feature_level < levels.LOG_TIME else self.log_time
 
     def positioned(self, name: str) -> Stream | None:
-        """Return the stream that a group's position names; for the one order, a stand-in."""
+        """Return the stream that a position refers to; for the global order, a pseudo-stream."""
         if is_order(name) and self.feature_level >= levels.GLOBAL_ORDER:
             return order_as_stream(name, self.applied_index, self.cluster_id)
         return self.streams.get(name)
@@ -586,7 +589,7 @@ class StateMachine:
     # ---- jobs
 
     def _offer_jobs(self, command: OfferJobs, index: int, term: int) -> int | Refused:
-        """Take the offered records in, and return how far the group has read the stream."""
+        """Enqueue the offered records, and return how far the group has read the stream."""
         stream = self.streams.get(command.stream)
         if stream is None:
             return unknown_stream(command.stream)
@@ -636,7 +639,7 @@ class StateMachine:
         )
 
     def _finish_jobs(self, parts: list[DoneJobs], timestamp: int) -> None:
-        """Finish the jobs of a transaction that has passed its trial."""
+        """Finish the jobs of a transaction that has passed its dry run."""
         for part in parts:
             queue = self.groups.jobs.find(part.group, part.stream)
             if queue is not None:
@@ -668,7 +671,7 @@ class StateMachine:
         if self.feature_level >= levels.KAFKA_TRANSACTIONS and not isinstance(holder, Refused):
             producer = self.producers[holder[0]]
             producer.timeout_ms = command.transaction_ms
-            if producer.transaction is TransactionState.NONE:  # else this is a repeat
+            if producer.transaction is TransactionState.NONE:  # otherwise this is a retry
                 self.held.drop(holder[0])
         return holder
 
@@ -693,10 +696,10 @@ class StateMachine:
             return self._transact(ended.command, index, term, ended.sides)
         return ended
 
-    # ---- side streams of large Kafka transactions
+    # ---- staging streams of large Kafka transactions
 
     def _write_aside(self, side_id: int | None, append: AppendBatch, index: int, term: int) -> int:
-        """Append a batch to a side stream, or to a new one; return the side's id."""
+        """Append a batch to the given staging stream, or to a new one; return its id."""
         if side_id is None:
             side_id, self.next_stream_id = self.next_stream_id, self.next_stream_id + 1
             wanted = self.streams[append.stream].number("segment.bytes", SEGMENT_BYTES_MAX)
@@ -709,7 +712,7 @@ class StateMachine:
         return side_id
 
     def _link(self, side_id: int, summary: AppendBatch, index: int, term: int) -> Appended:
-        """Append all records of a side stream to their stream, without moving a byte of them."""
+        """Append all records of a staging stream to their stream by reference, without copying."""
         stream, written = self.streams[summary.stream], []
         for row in self.sides[side_id].segments:
             body = link_body(side_id, row.base_offset)
@@ -723,7 +726,7 @@ class StateMachine:
         return replace(written[0], count=summary.count)
 
     def _settle_link(self, stream: Stream, run: CompactedRun) -> bool:
-        """Replace the stream's oldest link; return False if the run is not that of this link."""
+        """Materialize the stream's oldest link; return False if the run does not match it."""
         link = Link(run.base_offset, run.end_offset, run.side, run.size_bytes)
         if stream.links[:1] != [link] or not stream.segments.replace(run):
             return False
@@ -735,7 +738,7 @@ class StateMachine:
         self._has_unused_sides = True
 
     def needed_sides(self) -> set[int]:
-        """Return the ids of the sides of open transactions, links and pending runs."""
+        """Return the ids of the staging streams of open transactions, links and pending runs."""
         linked = {link.side for stream in self.streams.values() for link in stream.links}
         return (
             self.held.side_ids()
@@ -744,9 +747,9 @@ class StateMachine:
         )
 
     def forget_unused_sides(self) -> None:
-        """Have the side streams removed that nothing needs.
+        """Queue unused staging streams for removal.
 
-        Call it between commands only: a commit drops its transaction before it makes the links.
+        Call it between commands only: a commit drops its transaction before it creates the links.
         """
         self._has_unused_sides = False
         needed = self.needed_sides() if self.sides else set()
@@ -777,7 +780,7 @@ class StateMachine:
             self.held.expire(self.log_time)
 
     def _begin_log_time(self, now: int) -> None:
-        """Start log time at `now`, and move back what a fast clock dated later, so that it ages."""
+        """Start log time at `now`, and clamp later times from a fast clock so that they expire."""
         self.log_time = now
         self.producers.date_back(now)
         self.transactions.date_back(now)
@@ -794,22 +797,23 @@ class StateMachine:
         if self.feature_level < levels.STREAM_EPOCHS <= command.level:
             self._raise_streams(command.timestamp)
         if self.feature_level < levels.GLOBAL_ORDER <= command.level:
-            self.batch_number = 1  # behind this entry's batches from below the level
+            # after this entry's batches from below the level, which are numbered 0
+            self.batch_number = 1
             self.bound_indexes(index)
         self.set_feature_level(max(self.feature_level, command.level))
         return self.feature_level
 
     def _raise_streams(self, timestamp: int) -> None:
-        """Give the streams what they lack for feature level 6."""
+        """Initialize the stream state that feature level 6 needs."""
         for name, stream in self.streams.items():
             self._make_room(stream.config)
-            # A new cluster is at level 1 until all its nodes are there. Only at 5 have Kafka's
-            # clients committed epochs, which must stay.
+            # A new cluster stays at level 1 until all its nodes have joined. Only at level 5 can
+            # Kafka clients have committed epochs, which must be preserved.
             if self.feature_level < levels.KAFKA:
                 stream.epochs = Epochs((Start(0, self.first_epochs.of(name, timestamp), 0),))
 
     def bound_indexes(self, index: int) -> None:
-        """Take `index` for the newest Raft index of the segments from below feature level 6."""
+        """Use `index` as the newest Raft index of segments written below feature level 6."""
         for stream in self.streams.values():
             stream.segments.bound_indexes(index)
 

@@ -1,7 +1,7 @@
-"""Positions: how far groups have come, kept stream by stream.
+"""Positions: groups' committed offsets and leases, stored per stream.
 
-There may be hundreds of thousands. So each takes little memory, a copy for a checkpoint is quick,
-and frequent questions (their number, the group furthest behind) need no scan.
+There may be hundreds of thousands. So each takes little memory, a copy for a checkpoint is fast,
+and frequent queries (the count, the largest lag) need no scan.
 """
 
 from __future__ import annotations
@@ -29,10 +29,10 @@ class Position(msgspec.Struct, frozen=True, array_like=True, gc=False):
     committed_at: int | None = None
     lease: Lease | None = None
     metadata: str = ""
-    """The text that came with the commit, as did `leader_epoch`."""
+    """Text supplied with the commit, like `leader_epoch`."""
     leader_epoch: int | None = None
     negative_offset: int | None = None
-    """A negative number that a Kafka client committed; to all other clients it is no offset."""
+    """A negative offset committed by a Kafka client; other clients see no offset."""
 
 
 Row: TypeAlias = tuple[str, str, Position]
@@ -42,7 +42,7 @@ Copy: TypeAlias = list[tuple[str, dict[str, Position]]]
 
 
 class LowestOffset:
-    """The lowest committed offset of a stream's groups, for people to read."""
+    """The lowest committed offset of a stream's groups, for monitoring only."""
 
     _KNOWN = 64
     _KNOWN_MAX = 1_000
@@ -96,7 +96,7 @@ class PositionTable:
         self._counts: dict[str, int] = {}
         """Number of positions by group."""
         self._uncommitted: dict[tuple[str, str], None] = {}
-        """Group and stream of positions that are a lease and nothing more."""
+        """Group and stream of the positions that have only a lease, and no offset."""
         self.count = 0
 
     def groups(self) -> Mapping[str, int]:
@@ -141,7 +141,7 @@ class PositionTable:
                 each.lowest.offset(each.by_group, without.get(stream, ())),
             )
             for stream, each in self._streams.items()
-            if stream in streams  # a lag in the one order counts no records
+            if stream in streams  # lag in the global order is not a record count
         )
         return max((0, *(end - offset for end, offset in lowest if offset is not None)))
 
@@ -180,7 +180,7 @@ class PositionTable:
     # ---- the checkpoint
 
     def dump(self) -> Copy:
-        """Copy the positions quickly, for `rows_of`."""
+        """Return a shallow copy of the positions, for `rows_of`."""
         return [(stream, each.by_group.copy()) for stream, each in self._streams.items()]
 
     def rows(self) -> Iterator[Row]:

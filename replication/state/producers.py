@@ -1,17 +1,17 @@
-"""Idempotent producers: each one's newest batches, so that a repeat gets its first receipt.
+"""Idempotent producers: each one's newest batches, so that a retry gets the original receipt.
 
-Our own clients number their batches in a stream, Kafka's their records: from 0 on, and from 0 again
-behind 2**31 - 1. A Kafka producer without a name takes the next epoch by itself when it has lost
-count, in one stream earlier than in another, and counts from 0 again there.
+Our own clients number their batches per stream. Kafka clients number their records, from 0,
+wrapping to 0 after 2**31 - 1. An unnamed Kafka producer that loses track of its sequence bumps its
+own epoch and restarts from 0, in some streams earlier than in others.
 
-Kafka's producers do not notice that they speak to another cluster, so from feature level 6 on their
-ids differ from cluster to cluster. Where this table cannot know a producer's count, because it
-never met or forgot the producer, a stream was deleted, or the data was restored, it takes the
-producer's word for it. Elsewhere a gap means that a batch was refused, and nothing may overtake it.
+Kafka producers do not notice when the cluster is replaced, so from feature level 6 on their ids are
+specific to a cluster. When this table cannot know a producer's sequence (the producer is unknown or
+expired, a stream was deleted, or the data was restored), it accepts the sequence that the producer
+sends. Otherwise a gap means that a batch was refused, and no later batch may overtake it.
 
-A producer with a name may put its appends and commits into transactions. They are held until they
-are committed together (`kafka/held.py`); this table has the newest one's state, which tells one
-that was lost from one that is done.
+A named producer may group its appends and commits into transactions. They are held until they are
+committed together (`kafka/held.py`); this table has the state of the newest transaction, which
+distinguishes a lost one from a finished one.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ PRODUCERS_MAX: Final = LIMITS["producers"].most
 PRODUCER_IDLE_MS: Final = 7 * 24 * 3600 * 1000
 """Time without an append after which a producer is forgotten."""
 WINDOW_BATCHES: Final = 8
-"""Newest receipts kept per producer and stream; a producer has fewer batches under way."""
+"""Newest receipts kept per producer and stream; a producer has fewer batches in flight."""
 IMPLICIT_ID_LEAD: Final = 1_000_000
 """Distance ahead of the counter within which a producer may choose its own id."""
 KAFKA_EPOCH_MAX: Final = 2**15 - 2
@@ -64,7 +64,7 @@ _IMPOSSIBLE: Final = frozenset(
         (TransactionState.COMMITTED, TransactionState.ABORTED),
     }
 )
-"""Refused changes of state. A second begin means lost records, which only an abort makes known."""
+"""Refused state transitions. A second begin means lost records, so the producer must abort."""
 
 
 class Producer:
@@ -89,11 +89,11 @@ class Producer:
         self.streams: dict[int, Sent] = {}
         self.transaction = TransactionState.NONE
         self.timeout_ms = 0
-        """Timeout of its transactions; 0 if it named none, or did so below feature level 6."""
+        """Transaction timeout; 0 if not specified, or if it registered below feature level 6."""
         self.has_parts: bool | None = False
         """True from a transaction's first part until the producer ends it; None if unknown."""
         self.is_renewed = False
-        """True if the current epoch was requested by the holder of the one before."""
+        """True if the current epoch was requested by the holder of the previous one."""
         self.gaps_before = 0
         """Raft index before which batches may be missing here; 1 if only whole streams may be."""
 
@@ -113,7 +113,11 @@ class Producer:
 
 
 class ProducerTable:
-    """All producers, the one idle for longest first."""
+    """All idempotent producers, least recently used first.
+
+    A name maps to one id, and a new epoch fences all earlier ones. The table is bounded: it evicts
+    by log time and in log order, so every replica has the same producers.
+    """
 
     def __init__(self) -> None:
         self.feature_level = levels.FIRST_LEVEL
@@ -131,11 +135,11 @@ class ProducerTable:
 
     @property
     def oldest_at(self) -> int:
-        """Log time at which the idlest producer was last seen; 0 if there is none."""
+        """Log time at which the least recently used producer was seen; 0 if there is none."""
         return next((each.last_seen for each in self._producers.values()), 0)
 
     def widest(self) -> tuple[int, int]:
-        """Return the most streams of one producer that has a limit of them, and its id."""
+        """Return the largest stream count among producers with a stream limit, and the id."""
         limited = (each for each in self._producers.items() if each[0] < KAFKA_IDS)
         return max(((len(each.streams), number) for number, each in limited), default=(0, 0))
 
@@ -151,20 +155,21 @@ class ProducerTable:
         epoch_max: int = 2**32 - 1,
         base: int = 0,
     ) -> tuple[int, int] | Refused:
-        """Return a new producer's id and epoch. A name in use keeps its id and gets the next epoch,
-        fencing the last; after `epoch_max` it gets another id. New ids count from `base`.
+        """Register a producer, and return its id and epoch.
 
-        With `held`, the next epoch is given only if that id and epoch are still the current ones.
+        A known name keeps its id and gets the next epoch, fencing the previous one; after
+        `epoch_max` it gets a new id. New ids count from `base`. With `held`, the next epoch is
+        granted only if that id and epoch are still current.
         """
         known = self._ids_by_name.get(name) if name is not None else None
         if known is not None:
             producer = self._producers[known]
-            # The same request again: its answer was lost.
+            # A retry after a lost response.
             if held == (known, producer.epoch - 1) and producer.is_renewed:
                 return known, producer.epoch
             if held not in (None, (known, producer.epoch)):
                 return fenced(known, producer.epoch)
-            # The cluster from before a restore may have given the next epoch of its id already.
+            # The cluster from before a restore may already have issued this id's next epoch.
             is_foreign = base and known >= KAFKA_IDS and not base <= known < base + self.next_id
             if producer.epoch < epoch_max and not (is_foreign and held is None):
                 producer.epoch += 1
@@ -175,7 +180,7 @@ class ProducerTable:
                 self._touch(known, producer, log_time)
                 return known, producer.epoch
             self.pair_count -= len(self._producers.pop(known).streams)
-        while base + self.next_id in self._producers:  # a client came with this id of its own
+        while base + self.next_id in self._producers:  # a client chose this id itself
             self.next_id += 1
         producer_id = base + self.next_id
         self.next_id += 1
@@ -213,7 +218,7 @@ class ProducerTable:
     def repeat(
         self, stamp: tuple[int, int, int], stream_id: int, digest: bytes
     ) -> Appended | Refused | None:
-        """Return the batch sent with this stamp before, a refusal, or None if it is the next."""
+        """Return the earlier batch with this stamp, a refusal, or None if it is the next one."""
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
@@ -233,14 +238,14 @@ class ProducerTable:
     def kafka_repeat(
         self, stamp: tuple[int, int, int], stream_id: int, count: int
     ) -> Appended | Refused | None:
-        """Do what `repeat` does, by Kafka's rule: a batch of as many records is the same one.
+        """Like `repeat`, but by Kafka's rule: a batch with the same record count is a duplicate.
 
-        Below feature level 6 a producer has a limit of streams, and no count is taken on trust.
+        Below feature level 6 a producer has a stream limit, and unknown sequences are not trusted.
         """
         producer_id, epoch, sequence = stamp
         producer = self._producers.get(producer_id)
         if producer is None:
-            # Told that it was forgotten, a producer begins its next epoch.
+            # A producer that learns that it has expired starts its next epoch.
             is_taken = self.feature_level >= levels.KAFKA_PRODUCER_IDS or (epoch and not sequence)
             return None if is_taken else self._check_unknown(producer_id, sequence)
         if self.feature_level < levels.HIGHER_LIMITS and producer.is_full(
@@ -263,7 +268,7 @@ class ProducerTable:
         return out_of_order(producer_id, expected)
 
     def _check_unknown(self, producer_id: int, sequence: int) -> Refused | None:
-        """Let an id that nobody was given begin; refuse a forgotten one, which may repeat."""
+        """Accept an id that was never issued; refuse an expired one, which may send duplicates."""
         fresh = self.next_id <= producer_id < self.next_id + IMPLICIT_ID_LEAD
         if fresh and sequence == 0:
             return None
@@ -331,7 +336,7 @@ class ProducerTable:
         return None
 
     def date_back(self, now: int) -> None:
-        """Move all log times that are later than `now` back to it."""
+        """Clamp all log times to at most `now`."""
         for producer in self._producers.values():
             producer.last_seen = min(producer.last_seen, now)
 
@@ -341,18 +346,18 @@ class ProducerTable:
                 self.pair_count -= 1
                 if (
                     self.feature_level >= levels.KAFKA_PRODUCER_IDS
-                ):  # it counts on in the next stream of that name
+                ):  # its sequence continues in a recreated stream
                     producer.gaps_before = max(producer.gaps_before, 1)
 
     def fork(self, index: int) -> None:
-        """Note that Kafka's producers may have sent more than came before Raft index `index`."""
+        """Note that Kafka producers may have sent batches that the log before `index` lacks."""
         for producer in self._producers.values():
             producer.gaps_before = index
             if producer.name is not None:  # it may be in a later transaction, which must abort
                 producer.transaction, producer.has_parts = TransactionState.OPEN, None
 
     def dump(self) -> Copy:
-        """Copy all producers quickly, for `producer_rows`."""
+        """Return a shallow copy of all producers, for `producer_rows`."""
         return [
             (
                 ProducerRow(
@@ -386,7 +391,7 @@ class ProducerTable:
 
 
 class ProducerRow(msgspec.Struct, frozen=True, array_like=True):
-    """A producer as the checkpoint keeps it."""
+    """A producer as stored in a checkpoint."""
 
     id: int
     epoch: int

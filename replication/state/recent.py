@@ -1,8 +1,10 @@
-"""The batch cache of all streams, under one byte budget: the newest batches, which may not be in
-their files yet and which readers at the tail want, and the *stretches* last read from files.
+"""The batch cache of all streams, under one byte budget.
 
-Among the newest the oldest go first, but never one that its stream's file lacks. Stretches have the
-room that is left, and up to half of the budget if they need it.
+It holds the newest batches, which may not be written yet and which tailing readers need, and the
+*stretches* (runs of batches) most recently read from files.
+
+The newest batches are evicted oldest first, but never before they are written. Stretches get the
+remaining space, and up to half of the budget if they need it.
 """
 
 from __future__ import annotations
@@ -17,14 +19,20 @@ from ...storage.batches.batch import Batch
 from ...storage.batches.link import is_link
 
 OBJECTS_BYTES = 450
-"""Memory that a batch's Python objects take beside its bytes; a stretch takes it once more."""
+"""Memory overhead of a batch's Python objects; a stretch has the same overhead once more."""
 
 
 class Recent:
+    """The batch cache: each stream's newest batches, and batches recently read from files.
+
+    A batch is never evicted before it is in its stream's file, even if that exceeds the budget, so
+    every record is either here or on disk. The cache is local to a node.
+    """
+
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
         self.hits = 0
-        """Number of reads answered from memory."""
+        """Number of reads served from memory."""
         self.misses = 0
         self.swaps = 0
         """Number of times that compaction has replaced a file."""
@@ -66,7 +74,7 @@ class Recent:
                 stretches.drop_oldest()
 
     def _drop_oldest(self) -> bool:
-        """Drop the oldest of the newest batches; return False if its file lacks it."""
+        """Evict the oldest of the newest batches; return False if it is not written yet."""
         if not self._order:
             return False
         stream_id, batch = self._order[0]
@@ -81,9 +89,9 @@ class Recent:
         return True
 
     def keep(self, stream_id: int, batches: list[Batch], swaps: int) -> None:
-        """Cache batches read from a file, unless they take over a quarter of the budget.
+        """Cache batches read from a file, unless they exceed a quarter of the budget.
 
-        `swaps` is the count from before the read: if it has changed, the file may be an old one.
+        `swaps` is the count from before the read: if it has changed, the file may be outdated.
         """
         stretch = _Stretch.of(batches)
         if batches and swaps == self.swaps and stretch.size_bytes <= self._bytes_max // 4:
@@ -104,8 +112,10 @@ class Recent:
         self._written.pop(stream_id, None)
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Return whole batches from the one that holds `offset`, at least one; None to read the
-        file, also if less than half of `bytes_max` is here and then a hole.
+        """Return at least one whole batch, starting with the one that holds `offset`.
+
+        Return None if the caller should read the file: on a miss, or if less than half of
+        `bytes_max` is cached before a gap.
         """
         found = self.newest(stream_id, offset, bytes_max)
         if found is None:
@@ -138,18 +148,18 @@ class Recent:
         return found + following
 
     def of(self, stream_id: int) -> Sequence[Batch]:
-        """Return the stream's newest batches, without a copy; its file has all before them."""
+        """Return the stream's newest batches, without a copy; all earlier ones are in its files."""
         return self._streams.get(stream_id, ())
 
     def newest(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch] | None:
-        """Return what `read` does, from the newest batches alone. It ends before a link."""
+        """Like `read`, but only from the newest batches. The result ends before a link."""
         batches = self._streams.get(stream_id)
         if not batches or offset < batches[0].base_offset:
             return None
         found: list[Batch] = []
         size = 0
         for batch in from_offset(batches, offset):
-            if not batch.count and is_link(batch):  # the first test spares a call for each
+            if not batch.count and is_link(batch):  # checking `count` first saves a call per batch
                 return found or None
             size += batch.size
             if found and size > bytes_max:
@@ -229,7 +239,7 @@ class Stretches:
 
 
 def from_offset(batches: Sequence[Batch], offset: int) -> Iterator[Batch]:
-    """Yield the batch that holds `offset`, and those behind it."""
+    """Yield the batch that holds `offset`, and those after it."""
     first = bisect_right(batches, offset, key=attrgetter("base_offset")) - 1
     for number in range(first, len(batches)):
         yield batches[number]

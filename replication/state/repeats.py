@@ -1,7 +1,7 @@
-"""The only place where a repeat is recognised; nothing is refused for good before asking here.
+"""Duplicate detection. No command is refused permanently before it has been checked here.
 
-An append that happened stays a success, whatever has become of the stream's settings, of conditions
-and of disks since. Apply asks here first, and so does the leader before it refuses a command
+A successful append stays a success, regardless of later changes to the stream's settings, to
+conditions or to disks. Apply checks here first, and so does the leader before it refuses a command
 (`engine/guards.py`).
 """
 
@@ -32,7 +32,7 @@ def repeat_of(
     cluster_id: str | None,
     log_time: int,
 ) -> FirstReceipt | Refused | None:
-    """Return a repeat's first receipt, the refusal of its key or sequence, or None if new."""
+    """Return a duplicate's original receipt, a refusal of its key or sequence, or None if new."""
     if isinstance(command, AppendBatch):
         stream = streams.get(command.stream)
         if stream is None:
@@ -57,7 +57,7 @@ def repeat_of(
 
 
 def may_be_repeat(command: Command) -> bool:
-    """Return whether the command has a key or sequence by which a repeat is recognised."""
+    """Return whether the command has a key or sequence that can identify a duplicate."""
     if isinstance(command, AppendBatch):
         return command.key is not None or command.producer is not None
     return isinstance(command, Transact) and command.key is not None

@@ -1,12 +1,12 @@
-"""Retention: the records that a stream need not keep any longer.
+"""Retention: which records a stream no longer has to keep.
 
-Only the leader asks, now and then, and proposes the answer as a `TrimStream`; replicas trim by
-that entry alone, so this may change between versions. Segments go as a whole, oldest first: a
-stream keeps up to a segment more than its settings say. The newest goes by age alone, when all in
-it is too old: a quiet stream ends up empty.
+Only the leader evaluates it, periodically, and proposes the result as a `TrimStream`. Replicas trim
+only by that entry, so this logic may change between versions. Whole segments are removed, oldest
+first, so a stream keeps up to one segment more than its settings require. The newest segment is
+removed only by age, when all its records are too old: an idle stream ends up empty.
 
-Age is log time that has passed since the append, whatever wall clocks and stamps say. While nobody
-leads none passes, and records stay the longer.
+Age is the log time since the append, regardless of wall clocks and timestamps. Log time stops while
+there is no leader, so records are then kept longer.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ RECENT_MS = 6 * 3_600_000
 def due_trims(
     streams: Iterable[Stream], now_ms: int, *, by_age: bool = True
 ) -> Iterator[TrimStream]:
-    """Yield a trim for each stream that holds more than its settings ask for at log time `now_ms`.
+    """Yield a trim for each stream that exceeds its retention at log time `now_ms`.
 
-    Without `by_age` nothing is old.
+    Without `by_age`, age limits are ignored.
     """
     for stream in streams:
         before = kept_from(stream, now_ms, by_age=by_age)

@@ -1,9 +1,8 @@
-"""The state machine as a checkpoint keeps it.
+"""The state machine's representation in a checkpoint.
 
-A snapshot is taken on the loop, in an instant, by copying references; it is packed on the streams
-thread in small pieces, because packing holds Python's lock and the loop must not wait for it.
-Together with the logs' durable lengths it is one atomic unit: state and applied index can never
-disagree.
+A snapshot is taken on the event loop by copying references. It is encoded on the streams thread in
+small pieces, because encoding holds the GIL and must not stall the loop. It is stored atomically
+with the logs' durable lengths, so state and applied index can never disagree.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _Digest: TypeAlias = Annotated[
 
 
 class BadCheckpoint(StorageError):
-    """A checkpoint's bytes are right, but its sections contradict each other."""
+    """A checkpoint's bytes are intact, but its sections are inconsistent."""
 
 
 class Meta(msgspec.Struct, frozen=True, array_like=True, tag=1):
@@ -70,7 +69,7 @@ class Meta(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class LevelRow(msgspec.Struct, frozen=True, array_like=True, tag=9):
     """The cluster's feature level, if above the first.
 
-    A row of its own, so that a build without levels refuses the checkpoint.
+    It is a separate row so that a build without feature levels refuses the checkpoint.
     """
 
     level: Level
@@ -91,7 +90,7 @@ class StreamRow(msgspec.Struct, frozen=True, array_like=True, tag=2):
     cleaned_until: Number = 0
     cleanings: list[tuple[Number, Timestamp]] = []
     compactions: list[CompactedRun] = []
-    """Runs that `segments` shows already, and that the files have yet to undergo."""
+    """Runs that `segments` already reflects, but that are not yet applied to the files."""
     first_config: dict[str, int | str | bool] | None = None
     epochs: Epochs = Epochs()
     links: list[Link] = []
@@ -125,7 +124,7 @@ class IndexRows(msgspec.Struct, frozen=True, array_like=True, tag=8):
 
 
 class TokenRows(msgspec.Struct, frozen=True, array_like=True, tag=10):
-    """The tokens, written only if there are any: builds below feature level 3 do not know it."""
+    """Checkpoint section of tokens; omitted if empty, as builds below level 3 reject it."""
 
     rows: list[Token]
 
@@ -151,7 +150,7 @@ _decoder: msgspec.msgpack.Decoder[Section] = msgspec.msgpack.Decoder(Section)
 
 
 class Snapshot:
-    """All of a StateMachine at one applied index."""
+    """A copy of a StateMachine's state at one applied index."""
 
     def __init__(self, machine: StateMachine) -> None:
         self.meta = Meta(
@@ -294,7 +293,7 @@ def _load_indexes(machine: StateMachine, indexes: IndexRows) -> None:
 def _check_names(
     machine: StateMachine, keys: Iterable[str], producers: Iterable[ProducerRow]
 ) -> None:
-    """Raise BadCheckpoint for rows of an unknown stream, or two producers of one name."""
+    """Raise BadCheckpoint for rows of an unknown stream, or a duplicate producer name."""
     groups = machine.groups
     streams = {*keys, *groups.position_table.streams(), *groups.jobs.streams()}
     strays = {name for name in streams - machine.streams.keys() if not is_order(name)}
@@ -323,7 +322,7 @@ def decode_section(packed: bytes) -> Section:
 
 
 def meta_of(sections: Iterable[bytes]) -> Meta:
-    """Return the section that says what a checkpoint covers. Raises BadCheckpoint."""
+    """Return the checkpoint's metadata section. Raises BadCheckpoint."""
     meta = next(_decoded(sections))
     assert isinstance(meta, Meta)
     return meta

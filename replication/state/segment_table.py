@@ -1,8 +1,8 @@
-"""The bounds of a stream's segments: part of the replicated state.
+"""The boundaries of a stream's segments, which are part of the replicated state.
 
-Apply decides which batch begins a segment, from the batches' sizes, log time and the stream's
-settings; the files follow. So every replica cuts its files at the same batches, counts the same
-bytes, and knows what a trim frees without a look at the disk.
+Apply decides which batch starts a segment, from batch sizes, log time and the stream's settings;
+the files follow. So every replica rolls its files at the same batches, counts the same bytes, and
+knows what a trim frees without reading the disk.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     last_at: int
     """Log time of the newest append, ms. At feature level 1 both are the appends' timestamps."""
     generation: int = 0
-    """Number of compactions behind this segment; the following fields are set only above 0."""
+    """Number of compactions that produced this segment; the next fields are set only above 0."""
     records: int = 0
     digest: bytes = b""
     """Digest of the last batch."""
@@ -42,8 +42,10 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_offset: int = 0
     """Offset of the first record, if known."""
     last_index: int = 0
-    """Raft index of the newest append, kept from feature level 6 on. For a segment from before,
-    that of the entry that raised the level."""
+    """Raft index of the newest append, recorded from feature level 6 on.
+
+    An older segment has the index of the entry that raised the level.
+    """
 
     @property
     def name(self) -> SegmentName:
@@ -56,7 +58,11 @@ class SegmentRow(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Segments:
-    """A stream's segments, oldest first. All but the newest are sealed."""
+    """A stream's segments, oldest first.
+
+    Their offset ranges are contiguous, and `size_bytes` is the sum of their sizes. All but the
+    newest are sealed, and only sealed segments can be replaced by compaction.
+    """
 
     def __init__(self, rows: Iterable[SegmentRow] = ()) -> None:
         self._rows = deque(rows)
@@ -77,14 +83,14 @@ class Segments:
 
     @property
     def last_index(self) -> int:
-        """A Raft index behind which no segment has a record; see `SegmentRow`."""
+        """Upper bound on the Raft index of any record in the segments; see `SegmentRow`."""
         return self._rows[-1].last_index if self._rows else 0
 
     def rows(self) -> list[SegmentRow]:
         return list(self._rows)
 
     def newest(self) -> SegmentRow | None:
-        """Return the segment that is written to; None if it is empty."""
+        """Return the active segment; None if it is empty."""
         newest = self._rows[-1] if self._rows else None
         return newest if newest is not None and newest.size_bytes else None
 
@@ -107,10 +113,10 @@ class Segments:
     def takes(
         self, batch: Batch, at: int, *, bytes_max: int, age_ms_max: int, log_start_offset: int
     ) -> bool:
-        """Return whether `batch`, of log time `at`, goes into the newest segment or a new one.
+        """Return whether `batch`, at log time `at`, fits in the newest segment.
 
-        A segment with nothing readable in it takes nothing more, so that it can be dropped.
-        `age_ms_max` counts from the segment's first batch; negative is no limit.
+        A segment whose records are all trimmed accepts no more, so that it can be dropped.
+        `age_ms_max` counts from the segment's first batch; negative means no limit.
         """
         if not self._rows:
             return False
@@ -137,7 +143,7 @@ class Segments:
         self._rows.append(row)
 
     def bound_indexes(self, index: int) -> None:
-        """Give `index` to the segments whose `last_index` was not kept."""
+        """Set `last_index` to `index` in the segments that have none."""
         self._rows = deque(replace(row, last_index=row.last_index or index) for row in self._rows)
 
     def end(self) -> bool:
@@ -154,7 +160,7 @@ class Segments:
         return next((row for row in self._rows if row.base_offset <= offset < row.end_offset), None)
 
     def first_record(self, start: int) -> int:
-        """Return the first offset from `start` on that compaction has left, else the end."""
+        """Return the first offset from `start` on that survived compaction, else the end offset."""
         for row in self._rows:
             if row.end_offset > start:
                 if row.count:
@@ -163,11 +169,11 @@ class Segments:
         return start
 
     def replace(self, run: CompactedRun) -> bool:
-        """Replace a run's inputs with its result; return False unless all are there."""
+        """Replace a run's inputs with its result; return False if any input is missing."""
         rows = list(self._rows)
         first = next((n for n, row in enumerate(rows) if row.name == run.inputs[0]), len(rows))
         replaced = rows[first : first + len(run.inputs)]
-        # The newest is never compacted: what is appended goes on there.
+        # The newest segment is never compacted: it still receives appends.
         if first + len(replaced) >= len(rows) or replaced[-1].end_offset != run.end_offset:
             return False
         if [row.name for row in replaced] != run.inputs:
@@ -193,16 +199,16 @@ class Segments:
         return True
 
     def date_back(self, now: int) -> None:
-        """Move all log times that are later than `now` back to it."""
+        """Clamp all log times to at most `now`."""
         self._rows = deque(
             replace(row, first_at=min(row.first_at, now), last_at=min(row.last_at, now))
             for row in self._rows
         )
 
     def drop_below(self, offset: int, *, keeps_newest: bool) -> bool:
-        """Forget the segments that end at or below `offset`; return whether there were any.
+        """Drop the segments that end at or below `offset`; return whether there were any.
 
-        An empty one stays, for what is appended next.
+        An empty segment is kept for the next append.
         """
         count = len(self._rows)
         while len(self._rows) > keeps_newest and self._rows[0].end_offset <= offset:

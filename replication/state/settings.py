@@ -1,8 +1,8 @@
-"""The stream settings that decide which records are kept; pure, and the same on all nodes.
+"""The stream settings that decide which records are kept. Pure functions, the same on all nodes.
 
-`cleanup.policy`: `delete` lets whole segments go by age, size and number; `compact` keeps the
+`cleanup.policy`: `delete` removes whole segments by age, size and record count; `compact` keeps the
 newest record of each key; `compact,delete` does both. An `immutable` stream is never trimmed,
-compacted or deleted, and nobody can change that, nor the settings it concerns.
+compacted or deleted, and neither that flag nor the related settings can be changed.
 """
 
 from __future__ import annotations
@@ -25,9 +25,9 @@ KEPT: Final = (
     "min.cleanable.dirty.ratio",
     "delete.retention.ms",
 )
-"""Settings that an immutable stream keeps."""
+"""Settings that cannot be changed on an immutable stream."""
 APPEND_BYTES: Final = 4 << 20
-"""Limit of an append's body, and of a transaction's, until a stream takes larger records."""
+"""Size limit of an append's or a transaction's body, until a stream allows larger records."""
 _FRAMING_BYTES: Final = 64 << 10
 
 
@@ -56,7 +56,7 @@ def _policies(config: StreamConfig) -> list[str]:
 
 
 def forbidden_change(config: StreamConfig, changes: StreamConfig) -> str | None:
-    """Return the setting that an immutable stream keeps and that is to change, if there is one."""
+    """Return a setting in `changes` that an immutable stream may not change, if any."""
     if not is_immutable(config):
         return None
     changed = (name for name in KEPT if name in changes and changes[name] != config.get(name))
@@ -64,7 +64,7 @@ def forbidden_change(config: StreamConfig, changes: StreamConfig) -> str | None:
 
 
 def contradiction(config: StreamConfig) -> tuple[str, str] | None:
-    """Return a setting that cannot be had with another one, and why."""
+    """Return a setting that conflicts with another one, and the reason."""
     if not is_immutable(config):
         return None
     if compacts(config):
@@ -77,7 +77,7 @@ def contradiction(config: StreamConfig) -> tuple[str, str] | None:
 
 
 def ratio(config: Mapping[str, int | str | bool]) -> float:
-    """Return `min.cleanable.dirty.ratio`, a float: only the leader goes by it, never apply."""
+    """Return `min.cleanable.dirty.ratio`. It is a float, so only the leader uses it, not apply."""
     try:
         return float(config.get("min.cleanable.dirty.ratio", "0.5"))
     except ValueError:

@@ -36,16 +36,23 @@ SEGMENT_BYTES_MAX = LogConfig().segment_bytes_max
 
 
 class Link(NamedTuple):
-    """A segment that has only a link: its records are still in a side stream."""
+    """A segment that holds only a reference: its records are still in a staging stream."""
 
     base_offset: Number
     end_offset: Number
     side: Number
     size_bytes: Number
-    """Size of the batches in the side."""
+    """Size of the staged batches."""
 
 
 class Stream:
+    """One stream's replicated state: settings, offsets, segments, epochs, keys and indexes.
+
+    It holds no records, and is changed only in apply. `log_start_offset` and `next_offset` never
+    decrease, and every record below `next_offset` is committed. `config` is replaced rather than
+    modified, so that a snapshot may share it.
+    """
+
     def __init__(
         self, stream_id: int, name: str, config: StreamConfig, cluster_id: str | None = None
     ) -> None:
@@ -66,7 +73,7 @@ class Stream:
         self.epochs = Epochs()
         self.segments = Segments()
         self.links: list[Link] = []
-        """The links that are not settled, ascending."""
+        """The links that are not yet materialized, by ascending offset."""
         self.cleaned_until = 0
         """Offset below which each key has one record, once the pending compactions are done."""
         self.cleanings: list[tuple[int, int]] = []
@@ -78,11 +85,12 @@ class Stream:
     def belong_to(self, cluster_id: str | None) -> None:
         self._cluster_id = cluster_id
         self.identity = identity_of(cluster_id, self.id)
-        """The id that clients know the stream by; no stream of any cluster has the same."""
+        """The stream id that clients see; unique across clusters."""
 
     def number(self, setting: str, default: int = -1) -> int:
-        """Return a numeric setting; `default` if the stream was made without it, or with another
-        type, which only a front end of another version could let pass.
+        """Return a numeric setting, or `default` if it is missing or has another type.
+
+        Only a front end of a different version could have accepted another type.
         """
         value = self.config.get(setting, default)
         return value if isinstance(value, int) else default
@@ -97,7 +105,7 @@ class Stream:
     def refusal_of(self, append: AppendBatch, next_offset: int) -> Refused | None:
         """Return the refusal of a batch at `next_offset`, if any: limits first, then conditions.
 
-        The caller has made sure that it is no repeat (`repeats.py`).
+        The caller has already checked that it is not a duplicate (`repeats.py`).
         """
         if append.record_bytes_max > self.record_bytes_max:
             return RecordTooLarge(
@@ -118,14 +126,14 @@ class Stream:
         return None
 
     def refusal_if_not(self, stream_id: int | None) -> Refused | None:
-        """Return a refusal if `stream_id` is another stream's number; None stands for any."""
+        """Return a refusal if `stream_id` belongs to another stream; None matches any."""
         if stream_id in (None, self.id):
             return None
         wanted = identity_of(self._cluster_id, stream_id)
         return stream_replaced(self.name, wanted, self.identity)
 
     def refusal_of_commit(self, commit: CommitOffset, term: int) -> Refused | None:
-        """Return the refusal of a position that was reached in other records than this stream's."""
+        """Return a refusal if the commit's offset comes from another stream or history."""
         epoch, offset = commit.leader_epoch, commit.offset
         if epoch is not None and self.epochs.is_foreign(epoch, offset, term, self.log_start_offset):
             detail = f"stream {self.name} never reached offset {offset} in leader epoch {epoch}"
@@ -162,14 +170,14 @@ class Stream:
         return newest is not None and 0 <= limit_ms <= now_ms - newest.first_at
 
     def end_segment(self, stream_id: int, end_offset: int) -> bool:
-        """End the newest segment, if this is the stream that is meant, and ends there."""
+        """Seal the newest segment, if the stream has this id and ends at `end_offset`."""
         return (self.id, self.next_offset) == (stream_id, end_offset) and self.segments.end()
 
     def _longest_segment_ms(self) -> int:
-        """Return the ms for which a segment is written to, -1 for no limit.
+        """Return the maximum age of the active segment in ms; -1 for no limit.
 
-        Only whole segments expire: one written to for longer than the retention would keep its
-        first records far too long.
+        Only whole segments expire, so one that stays active for longer than the retention period
+        would keep its first records far too long.
         """
         limits = [self.number("segment.ms")]
         if limits[0] < 0 and policy.deletes(self.config):
@@ -194,8 +202,10 @@ class Stream:
             del known[0]
 
     def tombstones_below(self, now_ms: int) -> int:
-        """Return the offset below which tombstones may go: the records that they delete were
-        removed `delete.retention.ms` ago, so readers had that time to see them.
+        """Return the offset below which tombstones may be removed.
+
+        The records that they delete were removed at least `delete.retention.ms` ago, so readers had
+        that long to see the tombstones.
         """
         retention_ms = self.number("delete.retention.ms", DELETE_RETENTION_MS)
         old = [until for until, at in self.cleanings if at <= now_ms - retention_ms]
@@ -203,7 +213,7 @@ class Stream:
 
     @property
     def size_bytes(self) -> int:
-        """Size of all batches, also those behind links."""
+        """Size of all batches, including those that links refer to."""
         return self.segments.size_bytes + sum(link.size_bytes for link in self.links)
 
     @property
@@ -221,7 +231,7 @@ class Stream:
         return self.segments.first_record(self.log_start_offset)
 
     def date_back(self, now: int) -> None:
-        """Move all log times that are later than `now` back to it."""
+        """Clamp all log times to at most `now`."""
         self.segments.date_back(now)
         self.keys.date_back(now)
         self.cleanings = [(until, min(at, now)) for until, at in self.cleanings]

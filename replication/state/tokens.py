@@ -1,7 +1,7 @@
-"""Access tokens, by which the nodes' front ends decide who may do what.
+"""Access tokens, which the nodes' front ends use for authorization.
 
-A token is a random secret that is told once, to whoever has it made. What is kept is its SHA-256
-digest. A slow digest, as passwords need, would gain nothing: nobody guesses 256 random bits.
+A token is a random secret that is returned once, to its creator. Only its SHA-256 digest is stored.
+A slow password hash would gain nothing: 256 random bits cannot be guessed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Role: TypeAlias = Literal["read", "write", "admin"]
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True):
-    """An access token. It never changes; another one may have its name later."""
+    """An immutable access token. Its name may later be reused by another token."""
 
     name: str
     digest: Annotated[bytes, Meta(min_length=32, max_length=32)]
@@ -29,13 +29,13 @@ class Token(msgspec.Struct, frozen=True, array_like=True):
     """Patterns of the names of the streams that the token may use."""
     groups: tuple[str, ...]
     ends_at: Number | None
-    """End of validity, ms since the epoch: not log time, which stands still without a leader."""
+    """Expiry time in ms since the epoch; not log time, which stops while there is no leader."""
     bytes_per_s: Number | None
     requests_per_s: Number | None
 
 
 class TokenTable:
-    """All tokens, in the order in which they were made."""
+    """All tokens, in order of creation."""
 
     def __init__(self) -> None:
         self._by_digest: dict[bytes, Token] = {}
@@ -47,7 +47,7 @@ class TokenTable:
         return self._by_digest.get(digest)
 
     def create(self, token: Token, now_ms: int, feature_level: int) -> Refused | None:
-        """Add a token and drop the ended ones, so that short-lived tokens need no clean-up."""
+        """Add a token and drop expired ones, so that short-lived tokens need no clean-up."""
         kept = [old for old in self.dump() if old.ends_at is None or old.ends_at > now_ms]
         if any(token.name == old.name or token.digest == old.digest for old in kept):
             detail = f"name: token {token.name} already exists: revoke it, or choose another name"

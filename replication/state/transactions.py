@@ -1,8 +1,8 @@
-"""Transactions: several appends and commits in one entry, of which all are carried out or none.
+"""Transactions: several appends and commits in one entry, applied atomically.
 
-Every part is judged before any is carried out, by what the parts before it would have made of the
-state. The table remembers what was done under which Idempotency-Key, as `dedupe` does for streams:
-it changes in apply only and forgets by log time and in log order.
+Every part is validated before any is applied, against the state that the preceding parts would
+produce. The table records results by Idempotency-Key, as `dedupe` does for streams: it changes only
+in apply, expires by log time, and evicts in log order.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ REMEMBERED_PARTS_MAX = LIMITS["transactions"].most
 
 
 class Transacted(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The facts of a transaction from which, with the repeated command, its receipt is made."""
+    """The data needed, together with the retried command, to rebuild a transaction's receipt."""
 
     log_time: int
     term: int
@@ -110,7 +110,7 @@ class TransactionTable:
             self.weight -= entries.popitem(last=False)[1].weight
 
     def date_back(self, now: int) -> None:
-        """Move all log times that are later than `now` back to it."""
+        """Clamp all log times to at most `now`."""
         for key, done in reversed(self._entries.items()):
             if done.log_time <= now:
                 break
@@ -134,7 +134,7 @@ class TransactionTable:
 
 
 class Trial:
-    """A dry run of a transaction: each part is judged by what those before it would do."""
+    """A dry run of a transaction: each part is validated against the effects of those before it."""
 
     def __init__(
         self,
@@ -152,7 +152,7 @@ class Trial:
         """Sequence of the newest batch by producer, epoch and stream."""
 
     def refusal_of(self, command: Transact, term: int) -> Refused | None:
-        """Return the refusal of the whole, if any; `part` and `part_index` name the culprit."""
+        """Return the transaction's refusal, if any; `part` and `part_index` identify the cause."""
         if command.producer is not None:
             refusal = self._producers.refusal_of_end(command.producer)
             if refusal is not None:
@@ -177,7 +177,7 @@ class Trial:
         return None
 
     def _jobs(self, done: DoneJobs, *, is_anew: bool) -> Refused | None:
-        """Judge finished jobs; `is_anew` if a commit before them has dropped their queue."""
+        """Validate finished jobs; `is_anew` means that an earlier commit dropped their queue."""
         if done.stream not in self._streams:
             return unknown_stream(done.stream)
         queue = self._groups.jobs.find(done.group, done.stream)
@@ -215,7 +215,8 @@ class Trial:
             )
         repeat = self._producers.repeat(append.producer, stream.id, append.digest)
         if isinstance(repeat, Appended):
-            # Refused, not answered: only an Idempotency-Key tells whether the rest was done too.
+            # Not treated as a duplicate: only an Idempotency-Key shows that the rest was applied
+            # too.
             return IdempotencyConflict(
                 f"sequence {sequence} was already appended", first_offset=repeat.first_offset
             )

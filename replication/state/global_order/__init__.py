@@ -1,1 +1,1 @@
-"""The replicated state behind the one order: what was removed from it, and groups' positions."""
+"""Replicated state of the global order: removed records, and groups' positions."""

@@ -1,8 +1,9 @@
-"""Groups' positions in the one order.
+"""Groups' positions in the global order.
 
-Such a position has the name `@` and its patterns. Its offset is the Raft index up to which all is
-done, and its metadata may say how much of the next entry is. To leases, commits and transactions
-the order looks like a stream that ends at the applied index, so they have no rules of their own.
+Such a position is named `@` followed by its patterns. Its offset is the Raft index up to which
+everything is processed, and its metadata may record progress within the next entry. Leases, commits
+and transactions see the order as a stream that ends at the applied index, so they need no special
+cases.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from ..stream import Stream
 P = TypeVar("P", GroupPosition, CommitReceipt)
 
 ORDER_ID: Final = 10**18 - 1
-"""The stand-in's number, which no stream reaches. Its identity changes with the cluster's."""
+"""Id of the pseudo-stream; no real stream reaches it. Its identity includes the cluster id."""
 
 
 def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> Stream:
@@ -30,7 +31,7 @@ def order_as_stream(name: str, applied_index: int, cluster_id: str | None) -> St
 def with_lag(position: P, last_index: Callable[[Patterns], int]) -> P:
     """Return the position with the newest entry of its streams as the high watermark.
 
-    The applied index would leave a lag for ever, since every commit is an entry itself.
+    With the applied index the lag would never reach 0, since every commit is itself an entry.
     """
     done = position.offset or 0
     end = max(done, last_index(patterns_of(position.stream[1:])))

@@ -1,7 +1,7 @@
-"""Removals: trims and deletions, kept so that readers of the one order hear of what they missed.
+"""Trims and deletions, recorded so that readers of the global order learn what they missed.
 
-A reader of one stream notices a trim by its offsets. A reader of many has only a Raft index, and no
-trace of a deleted stream. Kept from feature level 6 on; changed in apply only.
+A reader of one stream detects a trim from its offsets. A reader of many has only a Raft index, and
+would see no trace of a deleted stream. Recorded from feature level 6 on; changed only in apply.
 """
 
 from __future__ import annotations
@@ -18,31 +18,30 @@ from cute_logger.storage.numbers import Number
 from ..stream import Stream
 
 DELETIONS_MAX: Final = 10_000
-"""Deleted streams that are remembered by name."""
+"""Maximum number of deleted streams that are remembered by name."""
 
 
 class Removal(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The records that a stream has lost."""
+    """Records that were removed from a stream."""
 
     name: str
     stream_id: Number
     through: Number
-    """Raft index of the newest of them; after a trim, of the newest record in its segment."""
+    """Raft index of the last removed record; for a trim, of the last record in that segment."""
     at: Number
     """Raft index of the entry that removed that record."""
     since: Number = 0
     """The stream's `first_index`."""
     deleted_at: Number = 0
-    """Raft index of the stream's deletion, 0 while it exists; behind `at` if trims had emptied it.
-    """
+    """Raft index of the stream's deletion, 0 while it exists; after `at` if trims emptied it."""
 
 
 _Rows: TypeAlias = tuple[list[Removal], list[Removal], Removal | None]
-"""Trims, deletions, and the forgotten ones."""
+"""Trims, deletions, and the summary of evicted deletions."""
 
 
 class RemovalRows(msgspec.Struct, frozen=True, array_like=True, tag=45):
-    """All removals, as a checkpoint keeps them."""
+    """All removals, as stored in a checkpoint."""
 
     rows: _Rows
 
@@ -53,7 +52,7 @@ class Removals:
         """The newest trim of each stream that exists, by stream id."""
         self._deletions: deque[Removal] = deque()
         self.forgotten: Removal | None = None
-        """All deletions that are too old for the table, as one without a name."""
+        """All deletions evicted from the table, merged into one unnamed removal."""
 
     def note_trim(self, stream: Stream, before: int, index: int) -> None:
         """Note that entry `index` is about to remove the records below offset `before`."""
@@ -75,7 +74,7 @@ class Removals:
             self.forgotten = Removal("", 0, through, oldest.deleted_at)
 
     def deletions_after(self, index: int) -> Iterator[Removal]:
-        """Yield the deletions of streams with records behind entry `index`, the newest first."""
+        """Yield the deletions of streams with records after entry `index`, newest first."""
         since = takewhile(lambda each: each.deleted_at > index, reversed(self._deletions))
         return (each for each in since if each.through > index)
 

@@ -1,17 +1,18 @@
-"""Jobs: the records of a stream that a group hands out to many workers, each to one of them.
+"""Jobs: the records of a stream that a group distributes among workers, one worker per record.
 
-The leader reads the stream and offers what it finds (`OfferJobs`); apply decides who gets what
-(`WorkJobs`). So nobody needs to remember anything beside the log, whoever leads next.
+The leader reads the stream and offers its records (`OfferJobs`); apply assigns them to workers
+(`WorkJobs`). All state is therefore in the log, and survives a change of leader.
 
-- A record is *open* from when it was offered until it is done. All below the first open one is
-  done: that is the group's offset, as any group has one.
-- A worker has its records to itself for a time. After that others get them; until one does,
-  the first one may still say that they are done.
-- Records of one key are handed out in their order, each when the one before it is done.
-- Of those that may be handed out the oldest come first.
-- An attempt is a record that was begun. A worker may take records ahead and say later which it
-  begins. If it falls silent before, they are *suspects*: one of them may have silenced it.
-- A job whose record is trimmed or compacted away is closed, and reported (`removed.py`).
+- A record is *open* from when it is offered until it is done. All records below the first open one
+  are done; that offset is the group's committed offset.
+- A worker holds its records exclusively for a limited time. After that others may take them; until
+  one does, the first worker may still report them as done.
+- Records with the same key are handed out in order, each after the previous one is done.
+- Among the available records, the oldest are handed out first.
+- An attempt counts only once a record is started. A worker may prefetch records and report later
+  which ones it starts. If it stops responding before that, they are *suspects*: one of them may
+  have crashed it.
+- A job whose record is trimmed or compacted away is closed and reported (`removed.py`).
 
 Times are on the clock of the `GroupTable`.
 """
@@ -35,16 +36,16 @@ from .queue import JobQueue, OpenJob
 from .removed import RemovalReports
 
 OPEN_SHARE = 1_000
-"""Open jobs that a queue may have, however many others have; from feature level 6 on."""
+"""Open jobs guaranteed to each queue, regardless of the total limit. From feature level 6 on."""
 ROWS_PER_SECTION = 1_000
 
 
 QueueRow: TypeAlias = tuple[str, str, Number, list[tuple[Number, OpenJob]]]
-"""Group, stream, where to go on reading, and open records."""
+"""Group, stream, next offset to read, and open records."""
 
 
 class JobRows(msgspec.Struct, frozen=True, array_like=True, tag=11):
-    """Open records, in a checkpoint that has any: builds below feature level 4 do not know it."""
+    """Checkpoint section of open records; omitted if empty, as builds below level 4 reject it."""
 
     rows: list[QueueRow]
 
@@ -60,7 +61,7 @@ class JobTable:
         return self._queues.get((group, stream))
 
     def begin(self, group: str, stream: str, start: int) -> JobQueue:
-        """Return the group's queue, making one that begins at `start` if it has none."""
+        """Return the group's queue, creating one that starts at `start` if it has none."""
         queue = self._queues.get((group, stream))
         if queue is None:
             queue = self._queues[group, stream] = JobQueue(start)
@@ -106,7 +107,7 @@ class JobTable:
     # ---- the checkpoint
 
     def dump(self) -> list[tuple[str, str, int, dict[int, OpenJob]]]:
-        """Copy the queues quickly, for `sections_of`."""
+        """Return a shallow copy of the queues, for `sections_of`."""
         return [
             (group, stream, queue.read_to, queue.open.copy())
             for (group, stream), queue in self._queues.items()

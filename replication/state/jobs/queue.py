@@ -17,36 +17,37 @@ from ...model.types import LeasedJobs, ReturnedJobs
 from ..commands import OfferJobs, Timestamp, WorkJobs
 
 STALE_MAX = 1_000
-"""Stale offsets that the heaps may hold, beyond as many as there are open jobs."""
+"""Number of stale offsets that the heaps may hold, in addition to one per open job."""
 LIST_MAX = 100
-"""Most jobs of one key in a list: a deque takes 600 bytes, but loses its head at once."""
+"""Jobs of one key at which a list becomes a deque, which takes 600 bytes but pops in O(1)."""
 COUNTED_AT_ONCE = 20_000
-"""Free and blocked jobs up to which every question counts them anew, in some 20 ms."""
+"""Free and blocked jobs up to which every query recounts them, which takes about 20 ms."""
 COUNTED_PER_MS = 20
-"""Above that, a count is used again for 1 ms for so many jobs: a fiftieth of the time is spent."""
+"""Above that, a count is cached for 1 ms per this many jobs, so counting takes 2% of the time."""
 NO_DOUBT = 0
 UNCOUNTED = 1
-"""The doubt after a worker fell silent without having begun the job: no attempt yet."""
+"""Value of `doubt` after a worker timed out before starting the job; no attempt is counted."""
 COUNTED = 2
-"""The doubt once every worker that fell silent with the job is counted in its attempts."""
+"""Value of `doubt` once every worker that timed out with the job is counted in its attempts."""
 
 
 class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An open record. Never changed, only replaced, so that a snapshot may hold on to it."""
+    """An open record. Immutable, so that a snapshot may share it."""
 
     key: Number
-    """Digest of the record's key; 0: it has none."""
+    """Digest of the record's key; 0 if it has none."""
     free_at: Number
-    """Time before which nobody gets the job: the end of its lease, or of its delay."""
+    """Time at which the job becomes available: the end of its lease, or of its delay."""
     attempts: Number = 0
     lease: Number = 0
     """The lease under which the job was last handed out; 0 if never, or if it was given back."""
     member: str = ""
     taken_at: Timestamp = 0
-    """Time of the last hand-out, ms since the epoch, for people to read; 0 if unknown."""
+    """Time of the last assignment in ms since the epoch, for display only; 0 if unknown."""
     is_begun: bool = True
-    """True if the worker began the job, so that its silence ends an attempt. Always True below
-    feature level 6, where `doubt` is always NO_DOUBT.
+    """True if the worker started the job, so that a timeout counts as an attempt.
+
+    Always True below feature level 6, where `doubt` is always NO_DOUBT.
     """
     doubt: Number = NO_DOUBT
 
@@ -54,14 +55,18 @@ class OpenJob(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class _Counted(NamedTuple):
     counts: JobCounts
     waiting: int
-    """Open jobs that are due and that no worker has."""
+    """Open jobs that are due and not held by a worker."""
     read_to: int
     until: int
-    """Log time up to which these figures are used again."""
+    """Log time until which these counts are cached."""
 
 
 class JobQueue:
-    """A group's open records of one stream."""
+    """A group's open records of one stream, and their assignment to workers.
+
+    Only `read_to` and `open` are replicated; the heaps and per-key queues are derived from them. Of
+    the jobs with the same key, only the oldest can be handed out.
+    """
 
     def __init__(self, start: int) -> None:
         self.read_to = start
@@ -80,7 +85,7 @@ class JobQueue:
         self._long_lines: set[int] = set()
         """Key digests that have blocked jobs."""
         self._leased_count = 0
-        """Number of open jobs that a worker has, or had when it fell silent."""
+        """Number of open jobs that a worker holds, or held when it timed out."""
         self._counted: _Counted | None = None
         self._told_at: int | None = None
         """The result of `free_at` at the last call of `has_news`."""
@@ -105,13 +110,13 @@ class JobQueue:
         return bool(self._free) or (at is not None and (told_at is None or at < told_at))
 
     def held(self, now: int) -> OpenJob | None:
-        """Return a job that some worker has, if there is one."""
+        """Return any job that a worker holds, or None."""
         return next((job for job in self.open.values() if job.lease and job.free_at > now), None)
 
     # ---- changes
 
     def offer(self, offer: OfferJobs, room: int, now: int) -> None:
-        """Open the offered records that are new, `room` of them at most."""
+        """Open up to `room` of the offered records that are new."""
         if offer.start > self.read_to:
             return  # an earlier offer was lost: this one would leave a gap
         for offset, key, delay_ms in offer.records:
@@ -144,7 +149,7 @@ class JobQueue:
         return len(line) == 1
 
     def _put_off(self, free_at: int, offsets: list[int]) -> None:
-        """Have `look` free these offsets at `free_at`."""
+        """Schedule these offsets to be freed by `look` at `free_at`."""
         if offsets:
             heappush(self._later, (free_at, offsets))
             self._later_count += len(offsets)
@@ -174,12 +179,12 @@ class JobQueue:
         return taken
 
     def has(self, lease: int, offset: int) -> bool:
-        """Return whether the job was handed out under this lease, and to nobody since."""
+        """Return whether the job was last handed out under this lease."""
         job = self.open.get(offset)
         return job is not None and lease > 0 and job.lease == lease
 
     def finish(self, done: LeasedJobs) -> list[int]:
-        """Finish jobs, again or not; return the offsets that another worker has now."""
+        """Finish jobs idempotently; return the offsets that the worker has lost."""
         lost = []
         for offset in done.offsets:
             if self.has(done.lease, offset):
@@ -189,7 +194,7 @@ class JobQueue:
         return lost
 
     def keep(self, kept: LeasedJobs, until: int) -> list[int]:
-        """Extend the jobs that are not done; return the offsets that another worker has now."""
+        """Extend the lease of unfinished jobs; return the offsets that the worker has lost."""
         own, lost = [], []
         for offset in kept.offsets:
             if self.has(kept.lease, offset):
@@ -293,12 +298,12 @@ class JobQueue:
         return {offset for key in self._long_lines for offset in islice(self._lines[key], 1, None)}
 
     def lag(self, next_offset: int, now: int) -> int:
-        """Count due records that no worker has; none is due behind a delayed one of its key."""
+        """Count due, unassigned records, except those after a delayed one with the same key."""
         counted = self._count(now)
         return max(0, next_offset - counted.read_to) + counted.waiting
 
     def counts(self, now: int) -> JobCounts:
-        """Count the jobs by state. The figures of a long backlog may be some seconds old."""
+        """Count the jobs by state. Counts of a long backlog may be a few seconds old."""
         return self._count(now).counts
 
     def _count(self, now: int) -> _Counted:
@@ -349,12 +354,12 @@ class JobQueue:
 
 
 def _judged(job: OpenJob) -> tuple[int, int]:
-    """Return a job's attempts, including the one that begins now, and the doubt about it."""
+    """Return a job's attempts, including the one that starts now, and its `doubt`."""
     if not job.lease:  # its last worker gave it back, if there was one
         return job.attempts + 1, job.doubt
     if not job.is_begun:
         return job.attempts, job.doubt or UNCOUNTED
-    # A job that silenced one worker for sure has likely silenced the one before: count both.
+    # A job known to have crashed one worker probably crashed the previous one too: count both.
     return job.attempts + 1 + (job.doubt == UNCOUNTED), COUNTED
 
 

@@ -16,14 +16,14 @@ logger = logging.getLogger(__name__)
 RECENT_S: Final = 3_600.0
 """Time for which the cluster's status lists a removal."""
 RECENT_MAX: Final = 100
-"""Most removals that the cluster's status lists."""
+"""Maximum number of removals that the cluster's status lists."""
 
 _Reports: TypeAlias = dict[tuple[str, str, str], RemovedJobs]
 """Reports by group, stream and reason."""
 
 
 class RemovalReports:
-    """Removals that the operator, or a worker of the group, has yet to learn of."""
+    """Removals that are not yet reported to the operator, or to a worker of the group."""
 
     def __init__(self) -> None:
         self.totals: dict[str, int] = dict.fromkeys(CAUSES, 0)

@@ -1,14 +1,15 @@
-"""The open transactions of Kafka's producers: their parts, held until the commit writes them.
+"""Open transactions of Kafka producers, whose writes (*parts*) are held until the commit.
 
 The first part opens a transaction, and so does an empty `HoldOffsets`. The commit is a `Transact`
-of all parts, so no reader sees a part of one, and an aborted one leaves nothing in a stream.
+of all parts, so no reader sees a partial transaction, and an aborted one leaves nothing in a
+stream.
 
-A transaction keeps `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches of
-its largest partitions go to side streams (`machine.py`), and so do all later ones of those
+A transaction keeps up to `MEMORY_BYTES` here, or less while many are open. Beyond that, the batches
+of its largest partitions spill to staging streams (`machine.py`), as do all later batches of those
 partitions.
 
 A transaction that is open (`producers.py`) and has no row here is *lost*: it timed out, could not
-be committed, named a stream that was deleted, or a leader held it in memory below feature level 6.
+be committed, used a stream that was deleted, or a leader held it in memory below feature level 6.
 Its producer must abort it.
 """
 
@@ -49,24 +50,31 @@ from .parts import PART_BYTES, Aside, Commit, Held, joined, overtakes, size_of
 from .rosters import RosterTable
 
 MEMORY_BYTES = 4 << 20
-"""Size of a transaction beyond which batches go to side streams."""
+"""Size of a transaction beyond which batches spill to staging streams."""
 BATCHES_SHARE = 0.75
-"""Share of all transactions' memory beyond which batches go to side streams; offsets cannot."""
+"""Share of all transactions' memory beyond which batches spill; offsets cannot spill."""
 HELD_BYTES_MAX = 8 << 20
-"""Limit of a transaction in memory, where its offsets have to stay."""
+"""Maximum size of a transaction in memory, where its offsets must stay."""
 SIDE_RECORDS_MAX = 2**31
-"""Limit of a side stream's records; a batch counts them in 32 bits."""
+"""Maximum number of records in a staging stream; a batch counts them in 32 bits."""
 REFUSED_MAX = 1_000
-"""Limit of a transaction's refused parts that may be sent again; with more it fails."""
+"""Maximum number of refused parts that a transaction may retry; with more it fails."""
 TIMEOUT_MS = 60_000
 """Transaction timeout of a producer that registered below feature level 6."""
 
 
 WriteAside: TypeAlias = Callable[[int | None, AppendBatch, int, int], int]
-"""Appends to the side with this id, or to a new one, at a Raft index and term; returns the id."""
+"""Appends to the given staging stream, or a new one, at a Raft index and term; returns its id."""
 
 
 class HeldTable:
+    """The uncommitted writes and offsets of all open Kafka transactions, by producer id.
+
+    A producer has at most one open transaction, and `size` is the sum of their sizes in memory.
+    Nothing held here is visible to readers. A transaction with a refused part cannot commit until
+    that part is sent again.
+    """
+
     def __init__(
         self,
         streams: Mapping[str, Stream],
@@ -104,14 +112,14 @@ class HeldTable:
         return {each.side for held in self.by_producer.values() for each in held.asides.values()}
 
     def goes_aside(self, producer_id: int, append: AppendBatch) -> bool:
-        """Return whether holding the batch writes to a side stream, and so takes no memory."""
+        """Return whether the batch would be written to a staging stream, and so take no memory."""
         held = self.by_producer.get(producer_id)
         if held is not None and append.stream in held.asides:
             return True
         return self._is_crowded(held, size_of(append))
 
     def _is_crowded(self, held: Held | None, more: int = 0) -> bool:
-        # Waiting for room instead, all could wait for each other: none commits without its batch.
+        # Waiting for memory instead could deadlock: no transaction commits without its batch.
         is_shared_out = self.size + more > BATCHES_SHARE * LIMITS["kafka_transactions"].most
         return is_shared_out or (held.size if held else 0) + more > MEMORY_BYTES
 
@@ -120,7 +128,7 @@ class HeldTable:
         return {(c.group, c.stream) for held in self.by_producer.values() for c in held.commits}
 
     def _refusal_of_room(self, size: int) -> Refused | None:
-        """Return the refusal of `size` more bytes in memory; it ends when other transactions do."""
+        """Refuse `size` more bytes if they do not fit in memory until other transactions end."""
         if self.size + size > LIMITS["kafka_transactions"].most:
             return refusal("kafka_transactions", NEWEST_LEVEL, {}, Throttled)
         return None
@@ -128,7 +136,7 @@ class HeldTable:
     # ---- parts
 
     def hold_batch(self, command: HoldBatch, index: int, term: int, now: int) -> Refused | None:
-        """Hold a batch, unless it is here already. `now` is the log time."""
+        """Hold a batch, unless it is a duplicate. `now` is the log time."""
         holder, append = command.producer, command.append
         stream = self._streams.get(append.stream)
         if (refused := self._refusal_of_part(holder)) is not None:
@@ -159,7 +167,7 @@ class HeldTable:
     def _keep(
         self, holder: tuple[int, int], append: AppendBatch, index: int, term: int, now: int
     ) -> Refused | None:
-        """Add a batch to its transaction, in memory or in a side stream."""
+        """Add a batch to its transaction, in memory or in a staging stream."""
         aside = self.asides_of(holder[0]).get(append.stream)
         if append.count + (aside.summary.count if aside else 0) > SIDE_RECORDS_MAX:
             return _too_large("records in one partition", SIDE_RECORDS_MAX)
@@ -194,8 +202,8 @@ class HeldTable:
     def hold_offsets(self, command: HoldOffsets, now: int) -> Refused | None:
         """Hold all of the offsets or none.
 
-        Their member is judged now, and not again at the commit: a member that takes its partitions
-        over meanwhile waits for the transaction's end (KIP-447).
+        The committing member is validated now, and not again at the commit: a member that takes
+        over its partitions meanwhile waits for the transaction to end (KIP-447).
         """
         refused, size = self._refusal_of_part(command.producer), 0
         for commit in command.commits:
@@ -209,13 +217,13 @@ class HeldTable:
         return None
 
     def refuse(self, command: RefuseParts, now: int) -> None:
-        """Make the transaction fail unless the parts are sent again; if final, in any case."""
+        """Make the transaction fail unless the parts are sent again; if final, unconditionally."""
         holder = command.producer
         state = self._producers.transaction(holder)
         if state is TransactionState.COMMITTED and all(
             self._was_held(holder[0], part) for part in command.parts
         ):
-            return  # late copies, of the transaction that is committed
+            return  # late duplicates from the committed transaction
         if state is TransactionState.OPEN:
             self._producers[holder[0]].has_parts = True
         if self._refusal_of_part(holder) is not None:
@@ -228,7 +236,7 @@ class HeldTable:
             held.refused = list(dict.fromkeys((*held.refused, *command.parts)))
             if len(held.refused) <= REFUSED_MAX:
                 return
-        # Nothing can save it, so its parts make room. Without room for the reason it is lost.
+        # It cannot commit, so free its parts. If the error does not fit in memory, it is lost.
         self._producers.mark(holder, TransactionState.OPEN, now)
         self.drop(holder[0])
         size = PART_BYTES + len(command.error[1])
@@ -236,7 +244,7 @@ class HeldTable:
             self.load(Held(holder[0], self._end_of(holder, now), size, failure=command.error))
 
     def _was_held(self, producer_id: int, part: Part) -> bool:
-        """Return whether the part is a batch that the producer has counted past."""
+        """Return whether the part is a batch whose sequence has already been accepted."""
         stream, sequence = self._streams.get(part[0]), part[1]
         if stream is None or not isinstance(sequence, int):
             return False
@@ -263,10 +271,10 @@ class HeldTable:
         spare: int = 0,
         goes_aside: bool = False,
     ) -> Held | Refused:
-        """Add `size` bytes to the transaction, opening it if need be, and return it.
+        """Add `size` bytes to the transaction, opening it if necessary, and return it.
 
-        `spare`: bytes by which all transactions may pass their limit. With `goes_aside` the caller
-        moves batches out of memory next, so its limits do not apply.
+        `spare` is the number of bytes by which all transactions may exceed their limit. With
+        `goes_aside` the caller spills batches next, so the memory limits do not apply.
         """
         is_open = self._producers.transaction(holder) is TransactionState.OPEN
         held = self.by_producer[holder[0]] if is_open else None
@@ -299,10 +307,10 @@ class HeldTable:
         if held is not None and held.refused:
             held.refused = [part for part in held.refused if part not in parts]
 
-    # ---- ends
+    # ---- commit and abort
 
     def end(self, command: EndTransaction, index: int, now: int) -> Commit | Refused | None:
-        """End the transaction, and return the command that is to write it, if any."""
+        """End the transaction, and return the command that writes it, if any."""
         holder = command.producer
         state = self._producers.transaction(holder)
         if isinstance(state, Refused):
@@ -310,16 +318,16 @@ class HeldTable:
         if command.is_begun and state is not TransactionState.OPEN:
             self._open(holder, now)  # it has no parts
         elif command.commits and state is TransactionState.COMMITTED:
-            return None  # only the answer was lost
+            return None  # a retry after a lost response
         held = self.drop(holder[0])
         self._producers[holder[0]].has_parts = False
         if not command.commits:
-            # Some clients count the batches that were refused, or never sent.
+            # Some clients advance their sequence for batches that were refused or never sent.
             refused = self._producers.mark(holder, TransactionState.ABORTED, now)
             if refused is None:
                 self._producers[holder[0]].gaps_before = index
             return refused
-        # If it is empty and began at an earlier leader, its parts may have reached no leader.
+        # If it is empty and began under an earlier leader, its parts may never have been logged.
         if held is None or not (held.size or held.asides or command.is_begun):
             return TransactionEnded("its transaction is lost: begin it again", state=state.name)
         if held.failure is not None or held.refused:
@@ -333,20 +341,20 @@ class HeldTable:
         return Commit(Transact(appends, commits, None, b"", at, producer=holder), sides)
 
     def expire(self, now: int) -> None:
-        """Drop the transactions whose time is over at log time `now`."""
+        """Drop the transactions that have timed out at log time `now`."""
         for held in [each for each in self.by_producer.values() if each.ends_at <= now]:
             self.drop(held.producer_id)
         self.due_at = min((each.ends_at for each in self.by_producer.values()), default=math.inf)
 
     def lose_without_stream(self) -> None:
-        """Lose the transactions that name a deleted stream, whose sequences went with it."""
+        """Drop the transactions that use a deleted stream, whose sequences were deleted with it."""
         for held in list(self.by_producer.values()):
             named = {each.stream for each in held.appends} | {each.stream for each in held.commits}
             if not all(name in self._streams for name in (*named, *held.asides)):
                 self.drop(held.producer_id)
 
     def lose_all(self) -> None:
-        """Lose every open transaction: it may have parts that this data lacks."""
+        """Drop every open transaction, since this data may lack some of its parts."""
         for producer_id in list(self.by_producer):
             self.drop(producer_id)
 
@@ -373,6 +381,6 @@ class HeldTable:
 
 
 def _too_large(things: str, most: int) -> LimitReached:
-    # Told that a batch is too large, some clients would send it again in parts.
+    # Not a batch-too-large error: some clients would split the batch and send it again.
     detail = f"a transaction of more than {most} {things}"
     return LimitReached(detail, limit="kafka_transaction", limit_count=most)

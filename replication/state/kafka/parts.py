@@ -16,17 +16,17 @@ PART_BYTES = 256
 
 
 class Aside(NamedTuple):
-    """One partition's batches in a side stream."""
+    """An open transaction's batches for one partition, spilled to a staging stream."""
 
     side: int
     summary: AppendBatch
-    """All of them as one append without a body, by which the commit judges them again."""
+    """The batches' totals as an append without a body, which the commit validates again."""
 
 
 class Commit(NamedTuple):
     command: Transact
     sides: dict[str, int]
-    """Side ids by stream name, for the command's appends that are summaries."""
+    """Staging stream ids by stream name, for those of the command's appends that are summaries."""
 
 
 class Held(msgspec.Struct, array_like=True, tag=31):
@@ -34,17 +34,17 @@ class Held(msgspec.Struct, array_like=True, tag=31):
 
     producer_id: int
     ends_at: int
-    """Log time at which it is lost."""
+    """Log time at which it times out."""
     size: int = 0
     """Bytes in memory."""
     appends: list[AppendBatch] = []
     commits: list[CommitOffset] = []
     refused: list[Part] = []
-    """Parts that were refused and not sent again yet; it is not committed without them."""
+    """Parts that were refused and not yet sent again; it cannot commit without them."""
     failure: tuple[int, str] | None = None
-    """Kafka's error code and text for a part that will not come again; later parts get it too."""
+    """Kafka's error code and text for a permanently refused part; later parts get it too."""
     asides: dict[str, Aside] = {}
-    """The partitions whose batches are in side streams, by name."""
+    """The partitions whose batches are in staging streams, by name."""
     aside_bytes: int = 0
 
 

@@ -1,8 +1,8 @@
-"""The rosters of Kafka's consumer groups, and the rule for who may commit their offsets.
+"""Metadata (*rosters*) of Kafka consumer groups, and the rule for who may commit their offsets.
 
-The leader's coordinator runs the rebalances, and writes each result here before any member hears of
-it. So a commit is judged by the log's order: once a partition has another owner, no commit of the
-former one is applied, whichever node leads.
+The leader's coordinator runs the rebalances, and writes each result here before any member learns
+of it. Commits are therefore validated in log order: once a partition has a new owner, no commit
+from the former owner is applied, whichever node leads.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ _BYTES_PER_SECTION = 1 << 20
 
 
 class RosterRows(msgspec.Struct, frozen=True, array_like=True, tag=30):
-    """Rosters, in a checkpoint that has any: builds below feature level 6 do not know it."""
+    """Checkpoint section of group metadata; omitted if empty, as builds below level 6 reject it."""
 
     rows: list[tuple[str, Roster]]
 
@@ -31,7 +31,7 @@ class RosterTable:
     def __init__(self) -> None:
         self.by_group: dict[str, Roster] = {}
         self._empty: dict[str, None] = {}
-        """Names of the groups without members, the one that is empty for longest first."""
+        """Names of the groups without members, in the order in which they became empty."""
         self.size = 0
         """Bytes of all members (`MemberRow.size`)."""
 
@@ -44,7 +44,7 @@ class RosterTable:
         return group in self.by_group and group not in self._empty
 
     def refusal_of(self, group: str, committer: Committer | None) -> StaleMember | None:
-        """Return the refusal of a commit whose partition may be another member's by now."""
+        """Return a refusal if the partition may have been reassigned to another member."""
         if committer is None or (committer.generation < 0 and not self.has_members(group)):
             return None
         roster, instance = self.by_group.get(group, Roster()), committer.instance
@@ -62,7 +62,7 @@ class RosterTable:
         return None
 
     def put(self, command: PutGroup) -> Refused | None:
-        """Replace a group's roster. At the limit of groups, one without members makes room."""
+        """Replace a group's metadata. At the limit of groups, the oldest empty group is evicted."""
         name, roster = command.name, command.roster
         known = self.by_group.get(name, Roster())
         growth = _size_of(roster)
@@ -97,7 +97,7 @@ class RosterTable:
             self._set(name, roster, _size_of(roster))
 
     def _set(self, name: str, roster: Roster, growth: int) -> None:
-        # It moves to the end of both, so that a checkpoint keeps the order of the empty ones.
+        # Move it to the end of both dicts, so that a checkpoint keeps the order of empty groups.
         self.by_group.pop(name, None)
         self._empty.pop(name, None)
         self.by_group[name] = roster
@@ -107,7 +107,7 @@ class RosterTable:
 
 
 def roster_sections(rosters: Mapping[str, Roster]) -> Iterator[RosterRows]:
-    """Yield the checkpoint's sections, small enough to be packed without holding up the loop."""
+    """Yield the checkpoint's sections, small enough to encode without blocking the event loop."""
     rows: list[tuple[str, Roster]] = []
     size = 0
     for name, roster in rosters.items():

@@ -1,1 +1,1 @@
-"""Have streams compacted: the leader says which records stay, every node does it."""
+"""Stream compaction: the leader decides which records are kept, and every node applies that."""

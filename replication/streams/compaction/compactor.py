@@ -1,20 +1,20 @@
-"""Compacts streams, in the background.
+"""Compacts streams in the background.
 
-    leader   due_pass → PassWork: which records stay? → the new segment, durable, under no name yet
-               → CompactStream through the log → apply: the list of segments changes, at once
-    all      machine.backlog.compactions → RunWork: make the same of the same → compare → swap
+    leader   due_pass → PassWork: select records → write the new segment, durable but unnamed
+               → CompactStream through the log → apply: the segment table changes atomically
+    all      machine.backlog.compactions → RunWork: reproduce the segment → compare → swap
 
-The leader has its segment already and only puts it in its place. All steps are short jobs on the
-streams thread, no faster than the settings allow, so that neither reads nor appends wait for them.
+The leader already has the new segment and only swaps it in. All steps are short, rate-limited jobs
+on the streams thread, so that neither reads nor appends wait for them.
 
-Links are settled in the same way (`settling.py`). A pass may take hours, so the leader takes turns
-between its steps and those of a link. A link that waits for room holds up its stream's runs, and on
-the leader new passes.
+Links are materialized in the same way (`settling.py`). A pass may take hours, so the leader
+alternates between its steps and those of a link. A link that waits for disk space blocks its
+stream's runs, and on the leader new passes.
 
-A node on which something else comes out (a bug; a library that packs otherwise), or that cannot
-read what it has to compact, fetches the new segment from another node (`fetched_segment.py`). Until
-that is whole, it keeps what it has. The same goes for a merge that raises. If a step of the leader
-raises, that stream is left out for a while. Only the disk's errors stop the node.
+A node whose result differs (a bug, or a library that compresses differently), that cannot read its
+input, or whose merge raises, fetches the new segment from another node (`fetched_segment.py`), and
+keeps its old segments until that is complete. If a step raises on the leader, that stream is
+skipped for a while. Only disk errors stop the node.
 """
 
 from __future__ import annotations
@@ -52,34 +52,46 @@ from .settling import ROOM_FACTOR, NoRoom, due_link
 logger = logging.getLogger("cute_logger.replication.compaction.compactor")  # the released name
 
 STEP_BYTES_MIN = 16 << 10
-"""Bytes that a step is charged at least, however little it read."""
+"""Minimum number of bytes that a step is charged against the rate limit."""
 LATE_S_MAX = 1.0
 WAIT_S = 0.05
-"""Pause while segments are on their way to the files."""
+"""Pause while the input segments are not yet written."""
 AGAIN_S = 1.0
 """Pause after a failure."""
 FAILED_PAUSE_S = 60.0
-"""Time for which the leader leaves out a stream on which one of its steps has raised."""
+"""Time for which the leader skips a stream after one of its steps raised."""
 NO_ROOM_S = 60.0
 """Pause after a pass that found the disk full."""
 BEHIND_MAX = 16
-"""Pending runs beyond which the compactor works without pauses; those that wait for room count."""
+"""Pending runs beyond which the rate limit is lifted; those waiting for disk space count."""
 FIRST_REQUEST = 1 << 32
 """Start of the compactor's request numbers, above those of repairs."""
 
 
 @dataclass(eq=False)
 class _Draft:
-    """The leader's work on new segments: a pass, or the settling of a link."""
+    """The leader's work on new segments: a compaction pass, or the materialization of a link."""
 
     work: PassWork | LinkWork
     proposed: CompactedRun | None = None
-    """The run that has to be applied and swapped in before the work goes on."""
+    """The run that must be applied and swapped in before the work continues."""
     agreed: CompactedRun | None = None
     """The newest of its runs that was applied."""
 
 
 class Compactor:
+    """Runs compaction on this node: plans it on the leader, and applies committed runs everywhere.
+
+    It owns the run in progress and, on the leader, the drafts: at most one pass and one link.
+    Invariants:
+
+    - One step runs at a time, on the streams thread.
+    - A segment is swapped in only after its run is committed, and only if its size, record count
+      and digests match the leader's.
+    - Each stream's runs are applied in log order.
+    - No segment is swapped while this node fetches a snapshot.
+    """
+
     def __init__(
         self, context: WorkContext, repairs: Repairs, capacity: Capacity, log_ms: Callable[[], int]
     ) -> None:
@@ -100,21 +112,21 @@ class Compactor:
         self._look_at = clock.now() + self._limits.compaction_period_s
         self._work: RunWork | None = None
         self._drafts: deque[_Draft] = deque()
-        """A pass and a link at most, the next in turn first."""
+        """At most one pass and one link; the one to step next comes first."""
         self._settle_at = 0.0
         self._settled_last = 0
-        """Id of the stream whose link this node began to settle last."""
+        """Id of the stream whose link this node most recently started to materialize."""
         self._failed_at: dict[int, float] = {}
         """Time of the last error in a step of the leader, by stream id."""
         self._fetcher = Fetcher(self._jobs, self._core.gate.post, FIRST_REQUEST)
 
     @property
     def is_passing(self) -> bool:
-        """True while this node, as the leader, makes a compaction pass."""
+        """True while this node, as the leader, runs a compaction pass."""
         return any(isinstance(each.work, PassWork) for each in self._drafts)
 
     def no_room(self) -> NoRoom | None:
-        """Return a link that this node would settle now if its disk had room; None without one."""
+        """Return a link whose materialization is waiting for disk space, or None."""
         machine = self._machine
         waiting = [(of, run) for of, run in self._first_runs() if self._waits(run)]
         links = [
@@ -134,10 +146,10 @@ class Compactor:
         return NoRoom(name, ROOM_FACTOR * size, free_bytes, machine.backlog.has_too_many_runs)
 
     def poll(self, now: float, *, is_serving: bool, is_fetching: bool) -> None:
-        """Begin the next step if it is due.
+        """Start the next step if it is due.
 
-        A snapshot counts on the files that are there: no pass is made while this node `is_serving`
-        one, and no segment is swapped while it `is_fetching` one.
+        A snapshot relies on the existing files: no pass runs while this node `is_serving` one, and
+        no segment is swapped while it `is_fetching` one.
         """
         self._fetcher.stop_waiting(now)
         if self._is_busy or is_fetching or self._fetcher.is_busy or now < self._next_at:
@@ -148,11 +160,11 @@ class Compactor:
         if self._machine.backlog.compactions:
             self._do_run()
             return
-        self._forget_work()  # if there is any, its stream was deleted
+        self._forget_work()  # any work left belongs to a deleted stream
         if not self._core.is_leader or self._machine.applied_term != self._core.term():
             self._end(*self._drafts)
             return
-        # Their records were trimmed or deleted before the run could be done.
+        # End the drafts whose records were trimmed or deleted before their run was done.
         self._end(
             *(each for each in self._drafts if each.proposed and each.proposed is each.agreed)
         )
@@ -160,7 +172,7 @@ class Compactor:
             self._do_draft(now)
 
     def _give_up_room(self, now: float) -> None:
-        """Remove unfinished segments and begin no pass for a while: trims need the last room."""
+        """Remove unfinished segments and postpone passes: trims need the remaining disk space."""
         if self._drafts:
             logger.warning("compaction postponed: the disk is full", extra={"for_s": NO_ROOM_S})
             self._look_at = now + NO_ROOM_S
@@ -168,7 +180,7 @@ class Compactor:
         self._end(*self._drafts)
 
     def on_data(self, peer: str, message: RepairData) -> bool:
-        """Take a copy; return False if it answers a repair's request instead."""
+        """Handle a peer's copy; return False if it is the response to a repair request."""
         if message.request < FIRST_REQUEST:
             return False
         self._fetcher.answered(peer, message)
@@ -196,7 +208,7 @@ class Compactor:
     # ---- committed runs, on every node
 
     def _first_runs(self) -> Iterator[PendingRun]:
-        """Yield each stream's oldest pending run: only a stream's own runs have an order."""
+        """Yield each stream's oldest pending run; runs are ordered only within a stream."""
         seen = set()
         for stream_id, run in self._machine.backlog.compactions:
             if stream_id not in seen:
@@ -204,7 +216,7 @@ class Compactor:
                 yield stream_id, run
 
     def _waits(self, run: CompactedRun) -> bool:
-        """Return whether the run is not begun, and has no room."""
+        """Return whether the run has not started and lacks disk space."""
         if self._work is not None and self._work.run is run:
             return False
         size = run.size_bytes
@@ -212,7 +224,7 @@ class Compactor:
         return not fits and not any(each.proposed == run for each in self._drafts)
 
     def _next_run(self) -> PendingRun | None:
-        """Return the run under way, else the first that can be done; None if all wait for room."""
+        """Return the run in progress, else the first runnable one; None if all lack disk space."""
         work = self._work
         if work is not None and any(
             run is work.run for _, run in self._machine.backlog.compactions
@@ -220,7 +232,7 @@ class Compactor:
             return work.stream_id, work.run
         streams = {each.id: each for each in self._machine.streams.values()}
         for stream_id, run in self._first_runs():
-            # A run whose records were all trimmed takes no room.
+            # A run whose records were all trimmed needs no disk space.
             if not self._waits(run) or streams[stream_id].segments.row_at(run.base_offset) is None:
                 return stream_id, run
         return None
@@ -242,7 +254,7 @@ class Compactor:
             made = None
             own = next((each for each in self._drafts if each.proposed == run), None)
             if own is None:
-                # Another leader's run: the segments that the drafts look at are about to change.
+                # Another leader's run: the segments that the drafts read are about to change.
                 self._end(*self._drafts)
             else:
                 made, own.proposed = own.work.hand_over(), None
@@ -295,7 +307,7 @@ class Compactor:
         return pending is not None and pending[1] is run
 
     def _row_of(self, stream_id: int, run: CompactedRun) -> SegmentRow | None:
-        """Return the segment that stands for a run by now; None if all of it was trimmed."""
+        """Return the segment that now covers a run; None if all of it was trimmed."""
         for stream in self._machine.streams.values():
             if stream.id == stream_id:
                 return stream.segments.row_at(run.base_offset)
@@ -318,7 +330,7 @@ class Compactor:
             self._fetcher.begin(self._fetch(stream_id, row))
 
     def _fetch(self, stream_id: int, row: SegmentRow) -> Steps:
-        """Take a segment from one of the other nodes, piece by piece."""
+        """Fetch a segment from one of the other nodes, piece by piece."""
         for peer in self._core.connected_members():
             segment = FetchedSegment(self._stream_files, stream_id, row)
             outcome = Outcome.GOES_ON
@@ -329,7 +341,7 @@ class Compactor:
                     break
                 outcome = yield partial(segment.add, answer.data)
             if outcome is Outcome.DONE:
-                # It stands for all runs in its range, also those that were agreed upon since.
+                # The segment covers all runs in its range, including those committed since.
                 self._finish(
                     stream_id,
                     lambda run: (
@@ -364,7 +376,7 @@ class Compactor:
         streams = self._machine.streams.values()
         if self._machine.feature_level >= levels.IDLE_COMPACTION:
             for end in due_ends(streams, self._log_ms()):
-                self._propose(end, 0, lambda outcome: None)  # if refused, an append ends it
+                self._propose(end, 0, lambda outcome: None)  # if refused, an append seals it
         plan = due_pass(self._workable(now), self._log_ms())
         if plan is None:
             return None
@@ -374,7 +386,7 @@ class Compactor:
     def _due_link(self, now: float) -> LinkWork | None:
         if not self._machine.sides or now < self._settle_at:
             return None
-        self._settle_at = now + AGAIN_S  # unless this one is settled
+        self._settle_at = now + AGAIN_S  # reset once this link is materialized
         plan = due_link(self._workable(now), self._settled_last)
         if plan is None or not self._has_room(plan.link.size_bytes):
             return None
@@ -382,7 +394,7 @@ class Compactor:
         return LinkWork(self._stream_files, plan)
 
     def _workable(self, now: float) -> Iterator[Stream]:
-        """Return the streams on which no step has failed lately."""
+        """Return the streams on which no step has failed recently."""
         failed = {key: at for key, at in self._failed_at.items() if now < at + FAILED_PAUSE_S}
         self._failed_at = failed
         return (each for each in self._machine.streams.values() if each.id not in failed)
@@ -431,7 +443,7 @@ class Compactor:
 
     def _agreed(self, draft: _Draft, run: CompactedRun | None, outcome: object) -> None:
         if run is None:
-            # There may be more, if this pass could not go all the way.
+            # Check again at once: this pass may not have reached the end.
             self._look_at = clock.now()
         elif outcome is True:
             draft.agreed = run

@@ -1,7 +1,7 @@
-"""A compacted segment fetched from a peer, where this node cannot make it itself.
+"""A compacted segment fetched from a peer, when this node cannot produce it itself.
 
-It takes the segment that the stream's list has now, not that of the run which failed: the others
-may have compacted it again since, and have nothing older any more.
+It fetches the segment that the stream's table lists now, not the result of the failed run: the
+other nodes may have compacted it again since, and no longer have older generations.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class FetchedSegment:
         self._count = 0
 
     def add(self, data: bytes) -> Outcome:
-        """Take batches from `due_offset` on; swap the segment in once it is whole and right."""
+        """Add batches from `due_offset` on; swap the segment in once complete and verified."""
         log = self._files.log(self._stream_id)
         if log is None:
             return Outcome.DIFFERS

@@ -40,7 +40,7 @@ class Outcome(Enum):
 
 
 def or_error(step: Callable[[], T]) -> T | Exception:
-    """Take a step; return damage, to be repaired, and any error that is not the disk's.
+    """Run a step; return damage and other exceptions as values, but raise disk errors.
 
     A failed swap poisons its log, so the node still stops at its next write to that stream.
     """
@@ -63,7 +63,7 @@ def made_of(run: CompactedRun) -> Made:
 
 
 class RunWork:
-    """One run on this node: make the leader's segment again, or take `made`, and swap it in."""
+    """One run on this node: reproduce the leader's segment, or use `made`, and swap it in."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class RunWork:
         self._bitmap: BitmapReader | None = None
 
     def step(self) -> tuple[int, Outcome]:
-        """Take a step; return the bytes read and the outcome. DamagedBatch: begin anew."""
+        """Run a step; return the bytes read and the outcome. After DamagedBatch, start over."""
         log = self._files.log(self.stream_id)
         if log is None:
             return 0, Outcome.WAITS
@@ -153,13 +153,13 @@ class Step(NamedTuple):
 
     size: int
     run: CompactedRun | None = None
-    """A run that is made and durable; it has to be committed before the next step."""
+    """A run whose segment is written and durable; it must be committed before the next step."""
     below: int | None = None
-    """Offset below which everything was judged, if the pass has ended."""
+    """Offset below which all records were processed, if the pass has ended."""
 
 
 class PassWork:
-    """One pass of the leader over a stream: judges its records, and makes new segments."""
+    """One pass of the leader over a stream: selects the records to keep and writes segments."""
 
     def __init__(self, files: StreamFiles, plan: Pass, keys_max: int) -> None:
         self.plan = plan
@@ -225,7 +225,7 @@ class PassWork:
         return Step(size, run)
 
     def hand_over(self) -> Merge | None:
-        """Give the finished merge away, to be swapped in."""
+        """Transfer ownership of the finished merge, to be swapped in."""
         merge, self._merge = self._merge, None
         return merge
 
@@ -236,7 +236,7 @@ class PassWork:
 
 
 class LinkWork:
-    """The leader's settling of one link; to the compactor it is a pass with a single run."""
+    """Copies one staged segment into its partition; the leader runs it as a one-run compaction."""
 
     def __init__(self, files: StreamFiles, plan: DueLink) -> None:
         self.plan = plan
@@ -256,7 +256,7 @@ class LinkWork:
         return Step(size, run_for(link, self._move.made) if self._move.made else None)
 
     def hand_over(self) -> Move | None:
-        """Give the finished segment away, to be swapped in."""
+        """Transfer ownership of the finished segment, to be swapped in."""
         move, self._move = self._move, None
         return move
 

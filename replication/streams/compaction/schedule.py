@@ -1,8 +1,8 @@
-"""The compaction schedule: the stream that the leader compacts next, and how far.
+"""The compaction schedule: which stream the leader compacts next, and how far.
 
-Only the leader asks, now and then. What it proposes says which records stay, so replicas compact by
-that entry alone, and all of this may change between versions. Ages are measured in log time, as for
-retention.
+Only the leader evaluates it, periodically. Its proposal lists the records to keep, and replicas
+compact only by that entry, so this logic may change between versions. Ages are measured in log
+time, as for retention.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ class Pass(NamedTuple):
     stream_id: int
     cleaned_until: int
     end_offset: int
-    """End offset of the last segment that takes part."""
+    """End offset of the last segment included."""
     tombstones_below: int
     segment_bytes_max: int
     urgency: float
     """Share of bytes not compacted yet; plus 1 if the oldest of them are overdue."""
     keeps_places: bool = False
-    """True if merged records keep their places in the one order, as in `CompactedRun`."""
+    """True if merged records keep their global order positions, as in `CompactedRun`."""
 
 
 def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
@@ -38,7 +38,7 @@ def due_pass(streams: Iterable[Stream], now_ms: int) -> Pass | None:
 
 
 def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
-    """Yield an `EndSegment` for each quiet stream: only sealed segments can be compacted."""
+    """Yield an `EndSegment` for each idle stream: only sealed segments can be compacted."""
     for stream in streams:
         is_compacted = policy.compacts(stream.config) and not policy.is_immutable(stream.config)
         if is_compacted and stream.has_overdue_segment(now_ms):
@@ -46,11 +46,11 @@ def due_ends(streams: Iterable[Stream], now_ms: int) -> Iterator[EndSegment]:
 
 
 def pass_over(stream: Stream, now_ms: int) -> Pass | None:
-    """Return the pass that is due over one stream.
+    """Return the pass that is due for one stream, if any.
 
-    Segments whose newest record is younger than `min.compaction.lag.ms` take no part, nor do those
-    from the first link on. What is new has to be `min.cleanable.dirty.ratio` of the rest, or older
-    than `max.compaction.lag.ms`.
+    Segments whose newest record is younger than `min.compaction.lag.ms` are excluded, as are those
+    from the first link on. Uncompacted bytes must make up `min.cleanable.dirty.ratio` of the
+    included segments, or be older than `max.compaction.lag.ms`.
     """
     if not policy.compacts(stream.config) or policy.is_immutable(stream.config):
         return None

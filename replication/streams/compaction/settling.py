@@ -1,7 +1,7 @@
-"""Settles links: copies a side's batches into a segment that takes the link's place.
+"""Materializes links: copies staged batches into a segment that replaces the link.
 
-It goes the way of a compaction that keeps every record, and decodes none. Everything but
-`due_link` blocks and runs on the streams thread, a short step at a time.
+It works like a compaction that keeps every record and decodes none. Everything except `due_link`
+blocks and runs on the streams thread, one short step at a time.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ from ..disk.stream_files import StreamFiles, blaming_side
 
 STEP_BYTES = 1 << 20
 PACE_FACTOR = 8
-"""Settling's pace as a multiple of `compaction_bytes_per_s`: it decodes nothing."""
+"""Copy rate as a multiple of `compaction_bytes_per_s`; it is higher as nothing is decoded."""
 ROOM_FACTOR = 2
-"""Free room that settling needs, in sizes of the link: one for its copy, as much for the log."""
+"""Free space needed, as a multiple of the link's size: once for the copy, once for the log."""
 
 
 class NoRoom(NamedTuple):
-    """A link that waits for room on this node's disk."""
+    """A link that waits for space on this node's disk."""
 
     stream: str
     needed_bytes: int
     free_bytes: int
     holds_up_apply: bool
-    """True if so many runs wait behind it that this node applies nothing."""
+    """True if so many runs are queued after it that apply is paused on this node."""
 
 
 class DueLink(NamedTuple):
@@ -44,16 +44,16 @@ class DueLink(NamedTuple):
 
 
 def due_link(streams: Iterable[Stream], last_id: int) -> DueLink | None:
-    """Return the oldest link, if possible of another stream than the one tried last.
+    """Return the oldest link, preferring a stream other than the one tried last.
 
-    So a link that cannot be settled does not block those of other streams.
+    That way a link that cannot be materialized does not block those of other streams.
     """
     due = (DueLink(each.name, each.id, each.links[0]) for each in streams if each.links)
     return min(due, key=lambda each: (each.stream_id == last_id, each.link.side), default=None)
 
 
 class Move:
-    """The making of one link's segment; it stands in for a `Merge`."""
+    """Writes the segment that replaces one link; used in place of a `Merge`."""
 
     def __init__(self, files: StreamFiles, log: Log, base_offset: int) -> None:
         """Create the segment's temporary files. Raises DamagedBatch, OffsetOutOfRange, OSError."""
@@ -68,9 +68,10 @@ class Move:
         self._writer = log.new_segment(SegmentName(base_offset, 1))
 
     def step(self) -> int:
-        """Copy the next batches, and return the bytes to charge to the compactor's pace.
+        """Copy the next batches, and return the bytes to charge against the rate limit.
 
-        The last step sets `made`. Raises DamagedBatch, OffsetOutOfRange if the side is gone.
+        The last step sets `made`. Raises DamagedBatch; OffsetOutOfRange if the staging stream is
+        gone.
         """
         side = self._files.log(self._side)
         if side is None:
@@ -92,6 +93,6 @@ class Move:
 
 
 def run_for(link: Link, made: Made) -> CompactedRun:
-    """Return the run that puts the leader's segment in the link's place."""
+    """Return the run that replaces the link with the leader's segment."""
     inputs = [SegmentName(link.base_offset, 0)]
     return CompactedRun(inputs, link.end_offset, b"", *made, link.base_offset, side=link.side)

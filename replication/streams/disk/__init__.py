@@ -1,1 +1,1 @@
-"""Put what was applied into the streams' files, and take checkpoints."""
+"""Writes applied batches to the streams' files, and takes checkpoints."""

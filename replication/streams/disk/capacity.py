@@ -1,12 +1,12 @@
-"""The disk's free room, tracked so that appends are refused before a write can fail.
+"""Free disk space, tracked so that appends are refused before a write can fail.
 
-The disk is asked once a second; in between, what goes to the write-ahead log is counted off twice,
-because a stream's file will hold it too. There are four marks:
+The disk is measured once a second. In between, bytes written to the write-ahead log are subtracted
+twice, because a stream's file will hold them too. There are four thresholds:
 
-    short      below the reserve     no appends are taken while a majority or the leader is short
-    full       below an eighth       a follower gets entries only if no majority has room
+    short      below the reserve     appends are refused while a majority or the leader is short
+    full       below an eighth       a follower gets entries only if no majority has space
     critical   below a 32nd          a leader takes only commands that free space; compaction waits
-    the floor  `FLOOR_BYTES`         a full node takes no entry that would pass it
+    the floor  `FLOOR_BYTES`         a full node takes no entry that would cross it
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FULL_SHARE = 8
 """Divisor of the reserve: with less than that share free, the disk counts as full."""
 CRITICAL_SHARE = 32
 FLOOR_BYTES = 512 * 1024
-"""Room that entries leave for votes, and for the step in which the write-ahead log grows."""
+"""Space that entries must leave for votes, and for the write-ahead log's next extension."""
 
 
 class Capacity:
@@ -41,7 +41,7 @@ class Capacity:
         forecast: Forecast,
         deferred_bytes: Callable[[], int] = int,
     ) -> None:
-        """`deferred_bytes`, called on the streams thread: written bytes that take no room yet."""
+        """`deferred_bytes`, called on the streams thread, returns written but unallocated bytes."""
         self._deferred_bytes = deferred_bytes
         self._ballast = files if isinstance(files, BallastFiles) else None
         self._files = files
@@ -52,7 +52,7 @@ class Capacity:
         self._free_bytes: int | None = None
         self._ballast_bytes = 0
         self.disk_bytes: int | None = None
-        """Size of the disk; None before the first look."""
+        """Size of the disk; None before the first measurement."""
         self._spent_bytes = 0
         self._looking = False
         self._look_at = float("-inf")
@@ -81,12 +81,12 @@ class Capacity:
         self._forecast.see(self._free_bytes)
 
     def spend(self, size: int) -> None:
-        """Count off `size` bytes that go to the write-ahead log."""
+        """Account for `size` bytes written to the write-ahead log."""
         self._spent_bytes += COPIES * size
 
     @property
     def free_bytes(self) -> int | None:
-        """Free bytes at the last look, less those spent since; None before the first look."""
+        """Free bytes as last measured, less those spent since; None until measured."""
         if self._free_bytes is None:
             return None
         return max(0, self._free_bytes - self._spent_bytes)
@@ -110,14 +110,14 @@ class Capacity:
         return (self._own_bytes() - self.reserve_bytes) / COPIES
 
     def is_short(self) -> bool:
-        """Return whether the reserve is touched."""
+        """Return whether free space is below the reserve."""
         return self.room_bytes() < 0
 
     def is_full(self) -> bool:
         return self._own_bytes() < self.reserve_bytes // FULL_SHARE
 
     def is_critical(self, size: int = 0) -> bool:
-        """Return whether writing `size` bytes would leave only the room for freeing space."""
+        """Return whether writing `size` bytes would leave only enough space to free more."""
         is_below = self._own_bytes() - size < self.reserve_bytes // CRITICAL_SHARE
         return is_below or self.last_room_bytes() - size < FLOOR_BYTES // 2
 

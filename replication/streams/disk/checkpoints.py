@@ -1,7 +1,7 @@
 """Persistence: writes applied batches to the streams' files, takes checkpoints, drops old log.
 
-The jobs of the streams thread run in order, so a checkpoint's job finds in the files exactly the
-batches that were applied when it was asked for.
+Jobs on the streams thread run in order, so a checkpoint's job finds in the files exactly the
+batches that were applied when it was requested.
 """
 
 from __future__ import annotations
@@ -30,12 +30,19 @@ WRITE_DELAY_S = 0.02
 Until then they are served from memory, and the write-ahead log has them.
 """
 CHECKPOINT_AGAIN_S = 5.0
-"""Pause after a checkpoint that found no room."""
+"""Pause after a checkpoint failed for lack of disk space."""
 LONG_REPLAY = 2_000
-"""Entries to replay at the start, above which a checkpoint is taken as soon as that is done."""
+"""Number of entries to replay at startup above which a checkpoint follows the replay."""
 
 
 class Persistence:
+    """Schedules writes of the disk backlog, checkpoints, and truncation of the write-ahead log.
+
+    A checkpoint is saved only after the files that it lists are synced. Files and log entries are
+    removed only after a checkpoint that no longer needs them is saved. Entries after a snapshot
+    that a follower is fetching are retained, unless they are damaged.
+    """
+
     def __init__(self, context: WorkContext) -> None:
         self._jobs = context.jobs
         self._machine = machine = context.machine
@@ -51,7 +58,7 @@ class Persistence:
         self.write_at = float("inf")
         """Time at which the applied batches are due to be written."""
         self.is_fetching = False
-        """True while this node fetches a snapshot, which may name files that are done with here."""
+        """True while this node fetches a snapshot, which may need files that are obsolete here."""
         self._checkpointing = False
         self._checkpoint_began = 0.0
         self._checkpoint_at = clock.now() + limits.checkpoint_s
@@ -82,7 +89,7 @@ class Persistence:
             self._is_repaired = True
             self._jobs.run(WorkerThread.STREAMS, self._folder.end_repair)
         if self._replays_long and is_synced:
-            # Otherwise a node that keeps dying within `checkpoint_s` takes longer at each start.
+            # Otherwise a node that keeps crashing within `checkpoint_s` replays more each time.
             self._replays_long, self._checkpoint_at = False, clock.now()
         self._maybe_checkpoint()
 
@@ -93,7 +100,7 @@ class Persistence:
             self._jobs.run(WorkerThread.STREAMS, partial(self._folder.keep_cluster_id, cluster_id))
 
     def _is_counted_on(self) -> bool:
-        """Return whether this disk is a member in its final role: damaged files may then go."""
+        """Return whether this disk is a member in its final role, so damaged files can go."""
         members, folder = self._machine.members, self._folder
         member = members.get(folder.node_id) if members is not None else None
         if member is None or member.disk_id != folder.disk_id:
@@ -105,7 +112,7 @@ class Persistence:
     def _write_if_due(self) -> None:
         machine, now = self._machine, clock.now()
         if not (machine.backlog.unwritten or machine.backlog.created):
-            self.write_at = float("inf")  # the waiting batches went with their stream
+            self.write_at = float("inf")  # the pending batches were deleted with their stream
             return
         if self.write_at == float("inf"):
             self.write_at = now + WRITE_DELAY_S
@@ -140,7 +147,7 @@ class Persistence:
     # ---- checkpoints
 
     def _maybe_checkpoint(self) -> None:
-        # A side stream goes when this node has settled its last link, which takes no entry.
+        # A staging stream is deleted when its last link is materialized, without a new entry.
         has_changed = (
             self._machine.applied_index != self._checkpoint_index or self._machine.backlog.deleted
         )
@@ -153,8 +160,8 @@ class Persistence:
             soon = clock.now() + self._limits.checkpoint_after_trim_s
             self._checkpoint_at = min(self._checkpoint_at, soon)
         if (former := self._former_members()) != self._former:
-            # After a crash only a checkpoint tells that a removal was committed; without that, a
-            # node that hears no leader would admit the removed one (`Members.may_be_member`).
+            # After a crash only a checkpoint proves that a removal was committed; without it, a
+            # node with no leader would admit the removed node (`Members.may_be_member`).
             self._former, self._checkpoint_at = former, clock.now()
         is_large = self._bytes_since_checkpoint() >= self._limits.checkpoint_bytes
         if is_large or clock.now() >= self._checkpoint_at:
@@ -165,7 +172,7 @@ class Persistence:
         return members.former if members is not None else ()
 
     def _bytes_since_checkpoint(self) -> int:
-        """Return the log's bytes since the checkpoint, cached: most turns apply nothing."""
+        """Return the log's bytes since the checkpoint; cached, as it rarely changes."""
         covered, applied = self._checkpoint_index, self._machine.applied_index
         if self._measured[:2] != (covered, applied):
             self._measured = (covered, applied, self._journal.bytes_between(covered, applied))
@@ -177,7 +184,7 @@ class Persistence:
         self._checkpoint_began = clock.now()
         self.write_now()
         snapshot = Snapshot(self._machine)
-        removes = not self.is_fetching  # a fetch asks for nothing that it has found here
+        removes = not self.is_fetching  # a fetch relies on the files that it found here
         deleted: list[int] = []
         if removes:
             deleted, self._machine.backlog.deleted = self._machine.backlog.deleted, []
@@ -185,7 +192,7 @@ class Persistence:
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._saved, snapshot, deleted, then))
 
     def _save(self, snapshot: Snapshot, deleted: list[int], *, removes: bool) -> bool:
-        """Return False if the disk has no room for a checkpoint: the last one stays in force."""
+        """Save a checkpoint; return False if the disk is full, which keeps the last one."""
         states = self._stream_files.sync()
         try:
             checkpoint.save(self._files, self._folder.path, snapshot.sections(states))
@@ -194,9 +201,9 @@ class Persistence:
                 raise
             checkpoint.remove_unfinished(self._files, self._folder.path)
             return False
-        if removes:  # only now: the previous checkpoint still named these files
+        if removes:  # only now: the previous checkpoint still listed these files
             self._stream_files.remove(deleted)
-        memory.give_back()  # a load leaves a tenth of the memory unused
+        memory.give_back()  # heavy load leaves a tenth of the memory unused
         return True
 
     def _saved(
@@ -228,6 +235,7 @@ class Persistence:
 
     def skip_damaged_log(self, index: int) -> None:
         """Drop the log that is unreadable from Raft index `index` on, once a checkpoint covers it.
+
         A follower that lacks those entries fetches a snapshot.
         """
         if index <= self._checkpoint_index:
@@ -236,21 +244,21 @@ class Persistence:
             self.renew()
 
     def renew(self) -> None:
-        """Take a checkpoint now, unless one is under way."""
+        """Take a checkpoint now, unless one is in progress."""
         if not self._checkpointing:
             self.checkpoint(lambda: None)
 
     def _age_log(self) -> None:
-        """Roll the log every `wal_retain_s`, so that a quiet cluster's old entries can go too."""
+        """Roll the log every `wal_retain_s`, so that an idle cluster also drops old entries."""
         if clock.now() >= self._log_ages_at:
             self._log_ages_at = clock.now() + self._limits.wal_retain_s
             self._old_index, self._aging_index = self._aging_index, self._journal.last_index
             self._journal.wal.roll()
 
     def _forget_log(self) -> None:
-        """Drop the log that the checkpoint covers, but for `wal_retain_bytes` kept for followers.
+        """Drop the log that the checkpoint covers, except `wal_retain_bytes` for followers.
 
-        Old entries go in any case, and their files are not reused: they hold trimmed records.
+        Old entries are always dropped, and their files are not reused: they hold trimmed records.
         """
         journal, covered = self._journal, self._checkpoint_index
         if self._pinned_index is not None:

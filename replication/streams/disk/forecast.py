@@ -1,8 +1,9 @@
-"""The forecast of when a disk is full, if it goes on filling as it did for hours.
+"""Forecasts when a disk will be full, if it keeps filling at its sustained rate.
 
-An import is no trend. A disk has one that filled in each of the last six hours, or on each of the
-last three days, and the slowest of them counts. A stream with retention stops growing once its
-oldest records are due. After a start it takes six hours until anything is said.
+A one-off import is not a trend. There is a trend if the disk filled in each of the last six hours,
+or on each of the last three days; the slowest of those periods gives the rate. A stream with
+retention stops growing once its oldest records expire. There is no forecast for six hours after a
+start.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from ...runtime import clock
 
 HOUR_S: Final = 3600.0
 TRENDS: Final = ((1, 6), (24, 3))
-"""Spans that make a trend: the hours of one, and how many in a row."""
+"""Periods that make a trend: the length of one in hours, and how many in a row."""
 _LOOKS_MAX: Final = max(hours * times for hours, times in TRENDS) + 1
 
 Bounds: TypeAlias = Callable[[], Iterable[tuple[float, float]]]
@@ -30,7 +31,7 @@ class Forecast:
         """Free bytes, an hour apart, the newest last."""
         self._look_at = float("-inf")
         self._pace = 0.0
-        """Bytes a second that the disk loses; not above 0 without a trend."""
+        """Bytes per second by which free space shrinks; at most 0 without a trend."""
         self._ends: list[tuple[float, float]] = []
 
     def see(self, free_bytes: int) -> None:
@@ -50,7 +51,7 @@ class Forecast:
         return min(before - after for after, before in pairwise(seen)) / (hours * HOUR_S)
 
     def gone_in_s(self, left_bytes: int) -> float | None:
-        """Return the seconds until `left_bytes` are used up; None if no trend says they will be."""
+        """Return the seconds until `left_bytes` are used up; None if the trend never gets there."""
         pace, passed_s = self._pace, 0.0
         for end_s, less in self._ends:
             taken = pace * (end_s - passed_s)

@@ -1,6 +1,6 @@
 """The streams' logs on disk. Everything here blocks, and runs on the streams thread.
 
-`read` is the one place that resolves links: its callers get the side's batches, and never a link.
+Only `read` resolves links: its callers get the staged batches, and never a link.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ That is enough for random reads in ten million records in segments of 16 MiB.
 
 @contextmanager
 def blaming_side(side_id: int) -> Iterator[None]:
-    """Have damage that the block meets repaired in the side, not in the stream that links to it."""
+    """Attribute damage found in the block to the staging stream, not to the linking stream."""
     try:
         yield
     except DamagedBatch as damage:
@@ -44,23 +44,30 @@ def blaming_side(side_id: int) -> Iterator[None]:
 
 
 class StreamFiles:
+    """The open logs of all streams, by stream id. Used only on the streams thread.
+
+    Writes are not durable until `sync`. Files of deleted streams and trimmed segments stay until
+    `remove`, so that the last checkpoint remains valid. Apply decides the segment boundaries.
+    """
+
     def __init__(self, folder: DataFolder, files: FileSystem) -> None:
         self._folder = folder
         self._files = StorePool(files, descriptor_shares().stores)
         self._logs: dict[int, Log] = {}
         self._idle = IdleSegments(OPEN_SEGMENTS_MAX)
         self.found_damaged: list[tuple[int, DamagedBatch]] = []
-        """Damage met while the logs were opened, each with its stream's id."""
+        """Damage found while opening the logs, each with its stream's id."""
 
     @property
     def deferred_bytes(self) -> int:
-        """The room on the disk that written batches have yet to take."""
+        """Disk space that written batches have yet to allocate."""
         return self._files.deferred_room_bytes
 
     def open(self, logs: Mapping[int, LogState], *, keeps_others: bool) -> None:
-        """Open the logs as far as the checkpoint knows them durable; a short file opens for repair.
+        """Open the logs up to their checkpointed lengths; a short file is opened for repair.
 
-        Other folders are leftovers and go, unless `keeps_others`: a snapshot is fetched into them.
+        Other folders are removed as leftovers, unless `keeps_others` is set because a snapshot is
+        being fetched into them.
         """
         known = {self._folder.stream_folder(stream_id) for stream_id in logs}
         for name in self._files.listdir(self._folder.streams_folder):
@@ -90,8 +97,9 @@ class StreamFiles:
     def write(
         self, streams: Mapping[int, Unwritten], compacting: Collection[int] = frozenset()
     ) -> None:
-        """Append to the streams' files, without fsync, and trim them. Streams in `compacting` keep
-        their trimmed segments: a pending compaction needs them.
+        """Append to the streams' files, without fsync, and trim them.
+
+        Streams in `compacting` keep their trimmed segments: a pending compaction needs them.
         """
         for stream_id, unwritten in streams.items():
             log = self._logs.get(stream_id)
@@ -105,8 +113,10 @@ class StreamFiles:
             log.trim(unwritten.log_start_offset, keeps_newest=not unwritten.is_emptied)
 
     def read(self, stream_id: int, offset: int, bytes_max: int) -> list[Batch]:
-        """Return whole batches from the one that holds `offset`; none if the stream is gone or ends
-        there. Raises DamagedBatch; OffsetOutOfRange, also after a trim that came in between.
+        """Return whole batches from the one that holds `offset`.
+
+        The list is empty if the stream is gone or ends there. Raises DamagedBatch;
+        OffsetOutOfRange, also after a concurrent trim.
         """
         log = self._logs.get(stream_id)
         found = log.read(offset, bytes_max) if log is not None else []
@@ -115,7 +125,7 @@ class StreamFiles:
         return found
 
     def _read_linked(self, link: Batch, offset: int, bytes_max: int) -> list[Batch]:
-        """Return batches of the link's side. It was written no later, and is removed no earlier."""
+        """Return the link's staged batches, which are written no later and removed no earlier."""
         side_id, start = source_of(link)
         with blaming_side(side_id):
             at, end = start + offset - link.base_offset, start + link.span
@@ -123,8 +133,10 @@ class StreamFiles:
         return [in_place_of(link, batch, link.chain) for batch in found]
 
     def read_at_time(self, stream_id: int, timestamp: int, start: int) -> tuple[int, list[Batch]]:
-        """Return an offset from `start` on below which all records are older than `timestamp` (ms),
-        and its batch if a file has it. Raises DamagedBatch; OffsetOutOfRange after a trim.
+        """Return an offset below which all records are older than `timestamp` (ms), and its batch.
+
+        The offset is at least `start`; the batch is returned only if a file has it. Raises
+        DamagedBatch; OffsetOutOfRange after a trim.
         """
         log = self._logs.get(stream_id)
         if log is None or start >= log.log_end_offset:
@@ -140,8 +152,9 @@ class StreamFiles:
         return log is not None and log.first_offset <= offset < log.log_end_offset
 
     def copy(self, stream_id: int, offset: int, bytes_max: int, generation: int) -> bytes | None:
-        """Return verified batches from `offset` on for another node; None if they are not here, or
-        in a segment of another generation. Raises DamagedBatch.
+        """Return verified batches from `offset` on, for another node. Raises DamagedBatch.
+
+        Return None if they are missing, or in a segment of another generation.
         """
         if self.generation_at(stream_id, offset) != generation:
             return None
@@ -160,8 +173,9 @@ class StreamFiles:
         return self._logs[stream_id].generation_at(offset)
 
     def repair(self, stream_id: int, offset: int, data: bytes) -> tuple[VerifyCursor, int]:
-        """Overwrite damaged batches with a peer's copy; return where to verify on, and the bytes
-        written. Raises BadCopy, DamagedBatch.
+        """Overwrite damaged batches with a peer's copy. Raises BadCopy, DamagedBatch.
+
+        Return the cursor at which to continue verifying, and the bytes written.
         """
         log = self._logs[stream_id]
         last, written = log.mend(offset, data)
@@ -170,8 +184,9 @@ class StreamFiles:
     def verify(
         self, stream_id: int, at: VerifyCursor, bytes_max: int
     ) -> tuple[VerifyCursor, int] | None:
-        """Verify the next batches; return the next cursor and the bytes checked, or None at the
-        end. Raises DamagedBatch.
+        """Verify the next batches. Raises DamagedBatch.
+
+        Return the next cursor and the bytes checked, or None at the end.
         """
         log = self._logs.get(stream_id)
         if log is None or at.offset >= log.log_end_offset:
@@ -179,7 +194,7 @@ class StreamFiles:
         return verify(log, at, bytes_max)
 
     def skip_segment(self, stream_id: int, offset: int) -> VerifyCursor:
-        """Return the cursor for verifying on after the segment that holds `offset`."""
+        """Return the cursor that continues verification after the segment that holds `offset`."""
         if not self.holds(stream_id, offset):
             return VerifyCursor(offset)
         return VerifyCursor(self._logs[stream_id].segment_range(offset).stop)
@@ -199,7 +214,7 @@ class StreamFiles:
             log.remove_trimmed()
 
     def held(self, wanted: Mapping[int, LogState]) -> dict[int, Held]:
-        """Sync each stream and return its extent, with the links needed to fetch `wanted`."""
+        """Sync each stream and return its extent, with the digests needed to fetch `wanted`."""
         held = {}
         for stream_id, log in self._logs.items():
             state = log.sync()

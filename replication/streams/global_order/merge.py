@@ -1,4 +1,4 @@
-"""The merge of streams by the places of their batches, upwards or downwards."""
+"""Merges streams by the global positions of their batches, in ascending or descending order."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from ...state.stream import Stream
 from .places import Spot
 
 HELD_BYTES_MAX: Final = 12 * MiB
-"""Bytes of batches that wait for their turn; beyond that they are dropped, and read again."""
+"""Maximum bytes of buffered batches; beyond that they are dropped, and read again later."""
 PIECE_BYTES_MAX: Final = 256 * KiB
 
 Read: TypeAlias = Callable[[Stream, int, int], Awaitable[list[Batch]]]
-"""A read of a stream's batches from an offset on, about so many bytes; one at least."""
+"""Reads about the given number of bytes of a stream from an offset; at least one batch."""
 _Key: TypeAlias = tuple[int, int, int]
 _FIRST: Final = -(2**63)
-"""The number of a batch that is not read yet: it comes before all others of its entry."""
+"""Sort number of a batch that is not read yet: it precedes all others of its entry."""
 
 
 class Part(msgspec.Struct, frozen=True, gc=False):
-    """The records `[start, end)` of a batch, which have one place."""
+    """The records `[start, end)` of a batch that share one global position."""
 
     stream: Stream
     batch: Batch
@@ -38,7 +38,7 @@ class Part(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Source:
-    """One stream's side of a merge."""
+    """One stream's state in a merge."""
 
     __slots__ = (
         "batches",
@@ -54,9 +54,9 @@ class _Source:
     def __init__(self, stream: Stream, offset: int, piece_bytes: int) -> None:
         self.stream = stream
         self.offset = offset
-        """The offset up to which parts were given out, or down to which."""
+        """The offset up to which (or, descending, down to which) parts were returned."""
         self.mark = 0, offset
-        """The Raft index of the last part given out, and `offset` before that entry."""
+        """The Raft index of the last part returned, and the value of `offset` before that entry."""
         self.piece_bytes = piece_bytes
         self.batches: list[Batch] = []
         self.head: Part | None = None
@@ -65,9 +65,9 @@ class _Source:
 
 
 class Merge:
-    """The parts of some streams from a place on. A stream is read only when its turn may have come.
+    """A lazy merge of streams from a position on: a stream is read only when it may be next.
 
-    Nothing that was applied after the merge began takes part.
+    Entries applied after the merge began are excluded.
     """
 
     def __init__(
@@ -80,12 +80,12 @@ class Merge:
         piece_bytes: int,
         is_down: bool,
     ) -> None:
-        """Begin at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
+        """Start at `spots`, and end with entry `last_index`; a first read takes `piece_bytes`.
 
-        `at_hand` has the batches that the page before has read ahead, by stream id.
+        `at_hand` has the batches that the previous page read ahead, by stream id.
         """
         self.held_bytes = 0
-        """Size of the batches that wait for their turn."""
+        """Size of the buffered batches."""
         self.swaps = 0
         """`Recent.swaps` from before the first read; `Order` sets it."""
         self._read = read
@@ -108,7 +108,7 @@ class Merge:
 
     @property
     def next_index(self) -> int | None:
-        """A Raft index before which no part comes any more; None at the end."""
+        """A Raft index before which no more parts will be returned; None at the end."""
         is_over = not self._heap or self._heap[0][0][0] > self._last
         return None if is_over else self._sign * self._heap[0][0][0]
 
@@ -131,9 +131,9 @@ class Merge:
         return None
 
     def spots(self, index: int) -> dict[int, Spot]:
-        """Return by stream id the spots behind entry `index`, downwards those in front of it.
+        """Return each stream's spot after entry `index` (before it, if descending), by stream id.
 
-        All its parts were taken, and of later entries parts of one at most.
+        All parts of that entry must have been taken, and parts of at most one later entry.
         """
         sign, found = self._sign, {}
         coming = {source.stream.id: sign * key[0] for key, source in self._heap}
@@ -164,8 +164,8 @@ class Merge:
             return
         key, reached = (sign * head.index, sign * head.number, sign * head.stream.id), heap[0][0]
         if key[:2] < reached[:2]:
-            # Offsets that compaction has emptied since the spot was found. They go with the record
-            # above them now, which a merge downwards has passed: give them out at once.
+            # Compaction has emptied these offsets since the spot was found. They now belong to the
+            # record above them, which a descending merge has passed: return them at once.
             index, number, _ = key = reached
             source.head = msgspec.structs.replace(head, index=sign * index, number=sign * number)
         heapreplace(heap, (key, source))

@@ -1,4 +1,4 @@
-"""One node's view of the one order: which streams a pattern means, merges of them, and gaps."""
+"""One node's view of the global order: pattern matching, merges of streams, and gaps."""
 
 from __future__ import annotations
 
@@ -27,17 +27,17 @@ T = TypeVar("T")
 K = TypeVar("K")
 
 REMEMBERED: Final = 64
-"""Places whose spots a node remembers, and patterns whose streams."""
+"""Number of positions whose spots are cached, and of patterns whose streams are."""
 _AHEAD_PAGES: Final = 5
-"""Pages that a reader who goes on reads ahead: each read of a file costs a change of threads."""
+"""Pages to read ahead for a sequential reader: each file read costs a thread switch."""
 _AHEAD_BYTES_MAX: Final = 24 * MiB
-"""Bytes read ahead that wait for the next pages of all readers together."""
+"""Maximum bytes of read-ahead, for all readers together."""
 _SEEKS_AT_A_TIME: Final = 100
 """Streams searched in one job, during which the worker thread writes nothing."""
 
 
 class Reader(Protocol):
-    """The reads of single streams; `api/batch_reads.py` implements them."""
+    """Reads of single streams; implemented in `api/batch_reads.py`."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]: ...
 
@@ -47,17 +47,17 @@ class Reader(Protocol):
 
 
 class Overtaken(Exception):
-    """A trim or a deletion removed what a read was about to take. It has to begin again."""
+    """A trim or a deletion removed records that a read needed. The read must start again."""
 
 
 class LogGap(NamedTuple):
-    """Records that were removed before the reader came to them."""
+    """Records that were removed before the reader reached them."""
 
     stream: str | None
     """Name of their stream; None if `why` is `forgotten`."""
     id: str | None
     through: int
-    """Raft index of the newest of them."""
+    """Raft index of the last removed record."""
     at: int
     """Raft index of the entry that removed them."""
     why: Literal["trim", "deleted", "forgotten"]
@@ -73,15 +73,22 @@ class _Ahead(NamedTuple):
 
 
 class Order:
+    """Serves reads of the global order from this node's state and files.
+
+    It owns the waiting readers and bounded caches: the streams that match a pattern, the offsets at
+    which pages ended, and read-ahead batches. The caches only save work. Read-ahead from before a
+    compaction is never served.
+    """
+
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._machine: StateMachine
         self._files: StreamFiles
         self._spots: OrderedDict[Place, dict[int, Spot]] = OrderedDict()
-        """The places at which pages have ended, with their spots by stream id."""
+        """The positions at which pages have ended, with their spots by stream id."""
         self._ahead: OrderedDict[Place, _Ahead] = OrderedDict()
         self._chosen: OrderedDict[str, tuple[int, list[Stream]]] = OrderedDict()
-        """The streams of each pattern, and the `index_changes` at which that was so."""
+        """The streams that match each pattern, and the value of `index_changes` at the time."""
         self._trimmed: dict[int, tuple[int, int]] = {}
         """A log start offset and the Raft index of the record below it, by stream id."""
         self.waiters: dict[Patterns, dict[asyncio.Future[None], None]] = {}
@@ -109,7 +116,7 @@ class Order:
         return found
 
     def last_index(self, patterns: Patterns) -> int:
-        """Return a Raft index behind which no matching stream has a record."""
+        """Return an upper bound on the Raft index of any record in the matching streams."""
         return max([each.segments.last_index for each in self.streams(patterns)], default=0)
 
     # ---- records
@@ -125,7 +132,7 @@ class Order:
     ) -> Merge:
         """Return the merge of `streams` from `place` to entry `last_index`, which is applied.
 
-        About `bytes_max` will be taken of it. This and the merge raise Overtaken, Unreadable.
+        The caller will consume about `bytes_max`. This and the merge raise Overtaken, Unreadable.
         """
         known = self._spots.get(place, {})
         wanted = streams if is_down else self._with_records_from(streams, place.entry)
@@ -175,7 +182,7 @@ class Order:
         return [(stream, bracket.spot) for stream, bracket in brackets.items()]
 
     def _closed_all(self, some: list[tuple[Stream, Bracket]], place: Place) -> list[Bracket | None]:
-        """Search the files, on their thread; None for a stream that has to be tried by itself."""
+        """Search the files, on the streams thread; None for a stream that must be retried alone."""
         found: list[Bracket | None] = []
         for stream, bracket in some:
             try:
@@ -188,7 +195,7 @@ class Order:
         return closed(bracket, stream.id, place, partial(self._stored, stream.id))
 
     def _stored(self, stream_id: int, offset: int) -> Batch:
-        """Return the batch at `offset`, trimmed or not, while a file has it; on their thread."""
+        """Return the batch at `offset`, even if trimmed, if a file has it; streams thread only."""
         log = self._files.log(stream_id)
         found = log.read(offset, 1, below_start=True) if log is not None else None
         if not found:
@@ -220,8 +227,7 @@ class Order:
     # ---- gaps
 
     async def gaps(self, patterns: Patterns, after: int, until: int) -> list[LogGap]:
-        """Return the removals from the matching streams that reach into the entries
-        `(after, until]`.
+        """Return the removals from matching streams that overlap the entries `(after, until]`.
 
         Raises Overtaken, Unreadable.
         """
@@ -270,7 +276,7 @@ class Order:
     # ---- waiting
 
     async def wait(self, patterns: Patterns, after: int, timeout_s: float) -> None:
-        """Wait `timeout_s` at most until a matching stream has had records behind entry `after`."""
+        """Wait up to `timeout_s` until a matching stream has had records after entry `after`."""
         removals = self._machine.removals
         if self.last_index(patterns) > after:
             return
@@ -305,7 +311,7 @@ class Order:
 
 
 def check_order_level(machine: StateMachine) -> None:
-    """Raise NotReady until all members know the one order (feature level 6)."""
+    """Raise NotReady until all members support the global order (feature level 6)."""
     if machine.feature_level < levels.GLOBAL_ORDER:
         raise NotReady(
             "a member of the cluster runs an older build, which does not support the global order"

@@ -1,4 +1,4 @@
-"""Places in the one order, and the offsets that they stand for in a stream."""
+"""Positions in the global order, and the offsets that they correspond to in a stream."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from ...state.stream import Stream
 
 
 class Place(NamedTuple):
-    """A point between two records of the one order: in front of the record that has these numbers.
+    """A position in the global order: just before the record that has these numbers.
 
-    Batches from below feature level 6 all have the number 0, and so go by their streams' ids.
+    Batches from below feature level 6 all have the number 0, and so are ordered by stream id.
     """
 
     entry: int
@@ -26,14 +26,14 @@ class Place(NamedTuple):
 
 
 class Spot(NamedTuple):
-    """A place as one stream sees it."""
+    """A global position, translated to an offset in one stream."""
 
     offset: int
-    """The stream's records below this offset lie in front of the place, the others behind it."""
+    """The stream's records below this offset are before the position; the others are after it."""
     index_below: int
     """No record below `offset` has a larger Raft index."""
     index_above: int
-    """No other record has a smaller one."""
+    """No record from `offset` on has a smaller Raft index."""
 
 
 class Bracket(NamedTuple):
@@ -52,9 +52,9 @@ class Bracket(NamedTuple):
 
 
 def bracket_of(stream: Stream, place: Place, newest: Sequence[Batch], applied: int) -> Bracket:
-    """Return what memory tells of the place: the table of segments, and the `newest` batches.
+    """Bracket the position using only memory: the segment table and the `newest` batches.
 
-    `applied` is the Raft index that the stream's state is of.
+    `applied` is the Raft index that the stream's state reflects.
     """
     start, end, last = stream.log_start_offset, stream.next_offset, stream.segments.last_index
     if last < place.entry:
@@ -80,14 +80,14 @@ def closed(
 ) -> Bracket:
     """Narrow the bracket down to one offset. Raises what `batch_at` raises.
 
-    Guesses assume that the stream grew evenly, which takes three or four reads if it did. One that
-    has not halved the bracket twice in a row is followed by a bisection.
+    This is an interpolation search, which takes three or four reads if the stream grew evenly.
+    After two guesses in a row that fail to halve the bracket, it bisects.
     """
     misses = 0
     while (width := bracket.high - bracket.low) > 0:
         low, _, below, above = bracket
         if not below:
-            guess = 0  # the first batch tells when the stream began
+            guess = 0  # the first batch shows when the stream began
         elif misses >= 2:
             guess = width // 2
         else:

@@ -1,1 +1,1 @@
-"""Build this node's secondary indexes, following apply."""
+"""Builds this node's secondary indexes from applied records."""

@@ -30,7 +30,7 @@ from cute_logger.storage.indexes.value_tree import Origin, ValueIndex
 from ...runtime.descriptors import descriptor_shares
 
 FILTERS_BYTES_MAX: Final = 64 << 20
-"""Size of the filters kept loaded; the least recently used go first."""
+"""Maximum size of the loaded filters; the least recently used are evicted first."""
 KEY: Final = "key"
 """Folder name of a stream's key filters, which belong to no defined index."""
 _STREAM_NAME: Final = re.compile(r"[0-9]{10}", re.ASCII)
@@ -50,11 +50,17 @@ class FilterName(NamedTuple):
 
 
 def replacement_of(ref: IndexRef) -> IndexRef:
-    """Return the place of the tree that is built to replace a btree index."""
+    """Return the reference of the tree that is built to replace a btree index."""
     return ref[0], f"{ref[1]:010}{_REPLACEMENT}"
 
 
 class IndexFiles:
+    """The index folder: open trees, and a bounded cache of loaded Bloom filters.
+
+    Every file is stamped with its disk, stream and index, and is not used if they differ. Files are
+    created and removed on the index thread; filters are loaded on the streams thread.
+    """
+
     def __init__(self, root: str, disk_id: str, *, durable: bool = True) -> None:
         """Open the folder `root`; files built under another `disk_id` are not used."""
         self._root = root
@@ -77,7 +83,7 @@ class IndexFiles:
     # ---- on the index thread
 
     def clean(self, kept: Iterable[IndexRef]) -> list[int]:
-        """Remove all folders but those of `kept`; return the ids of streams with key filters."""
+        """Remove all folders except those of `kept`; return the ids of streams with key filters."""
         paths = {self._folder(ref) for ref in kept}
         streams = {os.path.dirname(path) for path in paths}
         keyed = []
@@ -94,7 +100,7 @@ class IndexFiles:
         return keyed
 
     def open_tree(self, ref: IndexRef, origin: Origin, is_far: Callable[[int], bool]) -> ValueIndex:
-        """Open a tree, unsynced if `is_far` says its offset lags much. Raises NoRoom, OSError."""
+        """Open a tree, without syncing if `is_far` says it lags far. Raises NoRoom, OSError."""
         folder, identity = self._folder(ref), self._identity(ref)
         open_it = partial(
             ValueIndex.open,
@@ -162,7 +168,7 @@ class IndexFiles:
         return found
 
     def close(self) -> None:
-        """Close all trees, once no worker thread runs any more."""
+        """Close all trees; call it after the worker threads have stopped."""
         for tree in self._trees.values():
             tree.close()
         self._trees.clear()

@@ -27,7 +27,10 @@ _PART_VALUES: Final = 4_000
 
 
 class FilterContent:
-    """A filter for each sealed segment: a bloom index, or the filters of reads with `key=`."""
+    """A Bloom filter for each sealed segment: a bloom index, or the filters of reads with `key=`.
+
+    Filters are built one at a time, oldest segment first, and saved only when complete.
+    """
 
     pending_bytes = 0
 
@@ -118,7 +121,7 @@ class FilterContent:
             self._obsolete.add(name)
 
     def discard(self, name: FilterName) -> None:
-        """Have a segment's filter built again: its file is missing or damaged."""
+        """Schedule a segment's filter to be rebuilt: its file is missing or damaged."""
         if self.built is not None:
             self.built.discard(name)
             self._seen = None

@@ -1,14 +1,15 @@
-"""The indexer: builds this node's secondary indexes a step at a time, on a thread of its own.
+"""The indexer: builds this node's secondary indexes a step at a time, on its own thread.
 
     loop    plan ──> Recent, or a job on the streams thread: a piece of the log
-    index   digest: decode, take values        … or a transaction of what was taken, or a filter
+    index   digest: decode, extract values     … or commit the extracted entries, or save a filter
     loop    digested, and the next plan
 
-No append waits for it. A step is a few milliseconds, and lets go of Python's lock about every one;
-while the node writes, it rests after each. A full disk stops it until there is room; appends go on.
+No append waits for it. A step takes a few milliseconds, and releases the GIL about once a
+millisecond; while the node writes, the indexer pauses after each step. A full disk stops it until
+there is space; appends continue.
 
-Any other error pauses the one secondary index, which then covers fewer records. It never skips a
-record: searches scan what it lacks, so they are right or fail with the same error.
+Any other error pauses only the affected index, which then covers fewer records. It never skips a
+record: searches scan what it lacks, so they are either correct or fail with the same error.
 """
 
 from __future__ import annotations
@@ -43,15 +44,15 @@ logger = logging.getLogger("cute_logger.replication.indexes.indexer")  # the rel
 
 PIECE_BYTES: Final = 256 << 10
 LOOK_S: Final = 0.01
-"""Time between two looks for work, after one that found none."""
+"""Time until the next check for work, after one that found none."""
 LOOKS_MAX: Final = 64
-"""Secondary indexes asked for work in one poll, at most."""
+"""Maximum number of secondary indexes checked for work in one poll."""
 AGAIN_S: Final = 5.0
 """Pause after a full disk, or after damage in the log."""
 REST_BUILDING: Final = 3.0
-"""Rest after a step while the node writes, as a multiple of the step's time, until caught up."""
+"""Pause after a step while the node writes, as a multiple of the step's time, until caught up."""
 REST_LIVE: Final = 1.0
-"""Rest after a step once caught up: shorter, so that the secondary index does not fall behind."""
+"""Pause after a step once caught up: shorter, so that the index does not fall behind."""
 PENDING_BYTES_MAX: Final = 64 << 20
 """Memory of all trees' uncommitted entries, beyond which the largest share is committed."""
 RETRY_S: Final = 1.0
@@ -67,6 +68,13 @@ class _Failure(NamedTuple):
 
 
 class Indexer:
+    """Keeps this node's index contents in line with the replicated index definitions.
+
+    It owns one `Content` per index, and schedules their steps round-robin, one at a time. A failure
+    pauses only its own index, with exponential backoff. Nothing here is replicated, and all of it
+    can be rebuilt from the streams.
+    """
+
     def __init__(
         self,
         *,
@@ -109,7 +117,7 @@ class Indexer:
         return found if isinstance(found, FilterContent) else None
 
     def key_filters(self, stream: Stream) -> FilterContent:
-        """Return a stream's key filters; the first call has them built from then on."""
+        """Return a stream's key filters; the first call starts building them."""
         ref: IndexRef = (stream.id, KEY)
         found = self.filters(stream, KEY)
         if found is None:
@@ -119,11 +127,11 @@ class Indexer:
         return found
 
     def hurry(self) -> None:
-        """Look for work at once: a search waits."""
+        """Check for work at once, because a search is waiting."""
         self._look_at = 0.0
 
     def describe(self, stream_name: str, name: str, definition: IndexDefinition) -> IndexInfo:
-        """Describe a secondary index as this node has it; one that is gone, by its definition."""
+        """Describe an index's state on this node; for a dropped one, only its definition."""
         stream = self._machine.streams.get(stream_name)
         if stream is None or stream.indexes.get(name) != definition:
             return IndexInfo(name, definition.kind, definition.on, "building", 0.0, 0, 0)
@@ -146,7 +154,7 @@ class Indexer:
     # ---- the work
 
     def poll(self, now: float, *, is_synced: bool) -> None:
-        """Begin the next step, once `is_synced`: before, an unknown index may yet be applied."""
+        """Start the next step once `is_synced`; until then, an index definition may be missing."""
         if self._is_busy or now < self._look_at or not is_synced:
             return
         self._now = now
@@ -165,7 +173,7 @@ class Indexer:
         self._look_at = now + LOOK_S
 
     def _reconcile(self) -> None:
-        """Begin the secondary indexes that are new, and remove those that are gone."""
+        """Start building new secondary indexes, and remove dropped ones."""
         is_first, self._seen = self._seen < 0, self._machine.index_changes
         wanted: dict[IndexRef, tuple[Stream, str]] = {
             (stream.id, index.id): (stream, name)
@@ -217,7 +225,7 @@ class Indexer:
         self._order = deque(each for each in self._order if each.ref in self._contents)
 
     def _discard(self, content: Content) -> None:
-        """Delete the content's files; if it stays, it is built again."""
+        """Delete the content's files; if it is still defined, it is rebuilt."""
 
         def removed(done: Future[None]) -> None:
             if isinstance(error := done.exception(), Exception):
@@ -228,7 +236,7 @@ class Indexer:
         self._jobs.run(WorkerThread.INDEX, partial(self.files.remove, content.ref), removed)
 
     def _next(self) -> Content:
-        """Return the content whose turn it is; with too much in memory, one that has to write."""
+        """Return the next content in rotation; if over the memory limit, one that must flush."""
         pending = self._pending_bytes
         if sum(pending.values()) > PENDING_BYTES_MAX:
             able = [ref for ref in pending if not self._is_paused(ref)]
@@ -264,7 +272,7 @@ class Indexer:
         if not isinstance(content, TreeContent) or now < self._rebuild_look_at.get(ref, 0.0):
             return
         self._rebuild_look_at[ref] = now + REBUILD_LOOK_S
-        # A tree that is stuck at a record is never ready, but has to forget the others too.
+        # A tree that is stuck at a record is never ready, but must still drop removed records.
         is_built = content.is_ready or ref in self._failures
         is_begun = replacement_of(ref) in self._contents
         if is_built and not is_begun and is_rebuild_due(content, self._machine):

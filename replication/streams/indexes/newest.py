@@ -1,7 +1,7 @@
-"""The entries of a btree index that are not in its tree yet, kept for searches; on the loop only.
+"""Entries of a btree index that are not in its tree yet, kept for searches. Event loop only.
 
-The indexer hands over what it has taken in. It lags by some milliseconds at best, so a search adds
-the records behind that by itself, and the indexer takes those over: each is decoded once.
+The indexer passes on the entries that it has extracted. It lags by at least a few milliseconds, so
+a search adds the later records itself, and the indexer reuses those: each is decoded once.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from cute_logger.storage.indexes.value_tree import Witness
 from cute_logger.storage.indexes.values import Source
 
 STEP_BYTES: Final = 64 << 10
-"""Uncompressed bytes that one search adds, at most: they are decoded on the event loop."""
+"""Maximum uncompressed bytes that one search adds; they are decoded on the event loop."""
 ENTRIES_MAX: Final = 100_000
 """Entries beyond which searches add none: the indexer has stopped, or cannot keep up."""
 _MERGED_MAX: Final = 4_000
-"""Entries of a run that is still merged with the next one."""
+"""Maximum size of a run that is still merged with the next one."""
 
 
 class Digested(NamedTuple):
@@ -49,7 +49,7 @@ class Newest:
         self._witness: Witness | None = None
 
     def add(self, start: int, end: int, entries: list[bytes]) -> None:
-        """Take the sorted entries of the records in `[start, end)`; any before those are gone."""
+        """Add the sorted entries of the records in `[start, end)`; earlier records are gone."""
         if end <= self.end:
             return
         runs = list(self.runs)
@@ -92,7 +92,7 @@ class Newest:
         self.add(self.end, end, entries)
 
     def take_added(self, start: int) -> Digested | None:
-        """Return what searches have added from `start` on, where the indexer stands; if any."""
+        """Return what searches have added from `start`, the indexer's offset, if anything."""
         first = start.to_bytes(OFFSET_SIZE)
         self._added = [each for each in self._added if each[-OFFSET_SIZE:] >= first]
         return Digested(self.end, [*self._added], self._witness) if self.end > start else None

@@ -25,9 +25,9 @@ AGE_MS: Final = 24 * 3600 * 1000
 
 
 def is_rebuild_due(content: TreeContent, machine: StateMachine) -> bool:
-    """Return whether the tree has entries of removed records that should go now.
+    """Return whether the tree has entries of removed records that should be purged now.
 
-    Apart from one a day, a rebuild reads no more records than were removed since the last one.
+    Except for one a day, a rebuild reads no more records than were removed since the last one.
     """
     stream = content.stream
     if content.tree is None or is_compacting(machine, stream):

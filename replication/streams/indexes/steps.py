@@ -18,7 +18,7 @@ from ...state.stream import Stream
 from .files import IndexRef
 
 STEP_BYTES: Final = 1 << 20
-"""Decompressed bytes after which a step begins no further batch."""
+"""Decompressed bytes after which a step starts no further batch."""
 STEP_VALUES: Final = 32_000
 """Values after which a step ends, even inside a batch."""
 _SLICE_BYTES: Final = 16 << 10
@@ -62,16 +62,16 @@ class Content(Protocol):
         """Return the next step, on the loop; None if nothing is due."""
 
     def digest(self, batches: Sequence[Batch], read: Read) -> object:
-        """Take in the batches read, on the index thread."""
+        """Process the batches that were read, on the index thread."""
 
     def digested(self, result: object, read: Read, now: float) -> None:
-        """Take the result of `digest`, on the loop."""
+        """Handle the result of `digest`, on the loop."""
 
     def flush(self) -> None:
-        """Have the next steps write the entries that wait in memory."""
+        """Make the next steps write the entries that are buffered in memory."""
 
     def forget(self) -> None:
-        """Begin again at the stream's start: the files are gone, or about to go."""
+        """Restart from the stream's start: the files are removed, or about to be."""
 
 
 def feed_records(
@@ -99,7 +99,7 @@ def feed_records(
             values += take(part)
         reached = min(batch.next_offset, read.end)
         if reached - yielded_at >= _YIELD_RECORDS or batch.codec:
-            clock.sleep(0)  # lets a waiting thread have Python's lock
+            clock.sleep(0)  # lets a waiting thread take the GIL
             yielded_at = reached
     return reached, witness
 
@@ -111,7 +111,7 @@ def _records_of(batch: Batch, read: Read) -> tuple[list[StoredRecord], int]:
         records = batch.records(body)
     except CorruptBatch as error:
         read.undecodable[batch.base_offset] = error.reason
-        return [], 0  # its bytes are those that were appended: nobody can read records from them
+        return [], 0  # these are the bytes as appended, so no node can decode them
     if batch.codec and records and is_placeholder(records[0]):
         read.undecodable[batch.base_offset] = records[0].headers[UNREADABLE]
     if batch.base_offset < read.offset or batch.next_offset > read.end:

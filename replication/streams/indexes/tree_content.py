@@ -1,6 +1,6 @@
 """The content of one btree index on this node, and its next step.
 
-`plan` is asked on the loop; the rest says where it runs. Nothing here is replicated.
+`plan` is called on the loop; other methods state where they run. Nothing here is replicated.
 """
 
 from __future__ import annotations
@@ -31,14 +31,16 @@ logger = logging.getLogger("cute_logger.replication.indexes.tree_content")  # th
 PART_ENTRIES: Final = 16_000
 """Entries written in one transaction, which may hold a page for each."""
 BUILDING_ENTRIES_MAX: Final = 300_000
-"""Entries (20 MB) sorted before they are written, until caught up: keys come in no order, and
-writing a page for ten of them costs what it does for one.
+"""Entries (20 MB) to sort before writing, until caught up.
+
+Keys arrive in random order, and writing a page for ten of them costs the same as for one.
 """
 COMMIT_S: Final = 1.0
 """Period at which a tree that has caught up is committed; each commit is an fsync."""
 GATHER_S: Final = 0.1
-"""Time for which a tree that has caught up lets fewer than FEW_RECORDS gather: a step costs as much
-as decoding fifty, and a search takes in the newest by itself.
+"""Time for which a caught-up tree lets fewer than FEW_RECORDS accumulate.
+
+A step costs as much as decoding fifty records, and a search adds the newest ones itself.
 """
 FEW_RECORDS: Final = 100
 FAR_RECORDS: Final = 200_000
@@ -46,7 +48,7 @@ FAR_RECORDS: Final = 200_000
 NEAR_RECORDS: Final = 20_000
 CHECK_VISITS: Final = 2_000
 CHECK_STEP_S: Final = 0.1
-"""Time between two steps of the check for rot: ten million entries take eight minutes."""
+"""Time between two steps of the integrity check: ten million entries take eight minutes."""
 CHECK_PAUSE_S: Final = 86_400.0
 """Time between two checks; the first begins once the tree has caught up."""
 _SORT_ENTRIES_MAX: Final = 64_000
@@ -54,7 +56,12 @@ _ENTRY_OVERHEAD_BYTES: Final = 48
 
 
 class TreeContent:
-    """A btree index."""
+    """One btree index on this node: its tree, and the entries that are not committed to it yet.
+
+    Every record below `through` is in the tree, and every record below `reached` is in the tree or
+    in memory. A tree from an earlier process is used only after its newest batch has been checked
+    against the stream.
+    """
 
     def __init__(
         self,
@@ -70,7 +77,7 @@ class TreeContent:
         self.ref = ref
         self.source = source
         self.tree: ValueIndex | None = None
-        """The tree, once it is open and known to be of this stream's records."""
+        """The tree, once it is open and verified against this stream's records."""
         self.through = 0
         """Offset below which every record is in the tree."""
         self.reached = 0
@@ -110,7 +117,7 @@ class TreeContent:
         return self.newest is not None
 
     def view(self) -> TreeView | None:
-        """Return the entries that there are now, committed or not; None without a tree."""
+        """Return a view of the current entries, committed or not; None without a tree."""
         if self.tree is None:
             return None
         if self.newest is None:
@@ -190,7 +197,7 @@ class TreeContent:
         return Do(partial(self._files.remove, self.ref))
 
     def forget(self) -> None:
-        """Begin again at the stream's start: the files are gone, or about to go."""
+        """Restart from the stream's start: the files are removed, or about to be."""
         self._opened = self.tree = self.newest = None
         self._restart_at(0, None)
 
@@ -212,10 +219,10 @@ class TreeContent:
         self._pending_since = self._check = None
 
     def flush(self) -> None:
-        """Have the next steps commit the entries that wait in memory."""
+        """Make the next steps commit the entries that are buffered in memory."""
         self._must_commit = True
 
-    # ---- taking in
+    # ---- extracting entries
 
     def _plan_taking_in(self, end: int, now: float) -> Plan:
         read = Read(self.reached, end)
@@ -280,7 +287,7 @@ class TreeContent:
             try:
                 tree.add(part, through, proof, self._sum if is_last else TreeSum())
             except BaseException:
-                self._parts = None  # begin again with the first part: adding twice does no harm
+                self._parts = None  # restart with the first part: adding is idempotent
                 raise
             if is_last:
                 self._runs, self._parts, self._sum = [], None, TreeSum()
@@ -301,10 +308,10 @@ class TreeContent:
 
         return Do(job, done)
 
-    # ---- rot
+    # ---- integrity check
 
     def _plan_check(self, now: float) -> Plan:
-        """Walk all entries now and then, since no search misses a lost one. BadIndex rebuilds."""
+        """Check all entries periodically, as searches miss lost ones. BadIndex rebuilds."""
         tree = self.tree
         assert tree is not None
         if now < self._check_at:
@@ -325,8 +332,9 @@ class TreeContent:
 
 
 def in_parts(runs: Sequence[list[bytes]]) -> Iterator[tuple[list[bytes], bool]]:
-    """Yield the runs' entries in order, in parts of about PART_ENTRIES, and whether each part is
-    the last. Nothing is sorted as a whole: that would hold Python's lock for long.
+    """Yield the runs' entries in order, in parts of about PART_ENTRIES, with an is-last flag.
+
+    The entries are never sorted as a whole: that would hold the GIL for too long.
     """
     count = sum(map(len, runs))
     step = max(1, PART_ENTRIES // 256)
@@ -377,7 +385,7 @@ def is_compacting(machine: StateMachine, stream: Stream, offset: int | None = No
 
 
 def _sorted(entries: list[bytes]) -> list[bytes]:
-    """Sort entries; one record may have too many for `sort`, which holds Python's lock."""
+    """Sort entries in chunks; one record may have too many for `sort`, which holds the GIL."""
     if len(entries) <= _SORT_ENTRIES_MAX:
         return sorted(entries)
     starts = range(0, len(entries), _SORT_ENTRIES_MAX)
@@ -386,6 +394,6 @@ def _sorted(entries: list[bytes]) -> list[bytes]:
 
 def _end_backfill(tree: ValueIndex) -> None:
     tree.end_backfill()
-    # Entries and pages by the ten thousand: of what is free by now, a node that has built an index
-    # of five million would keep 150 MB.
+    # A backfill frees tens of thousands of entries and pages. Without this, a node that has built
+    # an index of five million entries would retain 150 MB.
     memory.give_back()

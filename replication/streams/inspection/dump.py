@@ -1,8 +1,8 @@
-"""A stopped node's files as rows, for people who look for something in them.
+"""A stopped node's files as rows, for inspection.
 
-A row is a flat mapping of names to what JSON can hold. Every row has `file` (as seen from the data
-folder), `position` (byte) and `kind`. Nothing is judged but what cannot be read: a `damage` row, or
-a `remark` where a crash explains it. Bytes that are not known durable are shown, too.
+A row is a flat mapping of names to JSON values. Every row has `file` (relative to the data folder),
+`position` (byte) and `kind`. Only unreadable data is flagged: as a `damage` row, or as a `remark`
+if a crash explains it. Bytes that are not known durable are shown too.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ from ..snapshots.staging import FETCHED, FETCHING
 Row: TypeAlias = dict[str, Any]
 
 ITEMS_SHOWN = 16
-"""Items or bytes shown (bytes in hexadecimal), at most; longer values are only counted."""
+"""Maximum number of items or bytes (in hexadecimal) shown; longer values are only counted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +50,7 @@ class Selection:
     """Streams by name, or by folder number: one that no checkpoint knows has no name."""
     start: int = 0
     end: int | None = None
-    """Raft indexes or offsets [start, end); of no meaning to a checkpoint."""
+    """Raft indexes or offsets [start, end); ignored for checkpoints."""
 
     @property
     def is_everything(self) -> bool:
@@ -158,7 +158,7 @@ class Dump:
     # ---- the streams' segments
 
     def _stream_rows(self) -> dict[int, StreamRow]:
-        """Return the streams of the checkpoint in force, by number."""
+        """Return the streams of the current checkpoint, by number."""
         files, path = self._folder.files, checkpoint.path_in(self._folder.path)
         try:
             sections = checkpoint.read(files, path) if files.exists(path) else []

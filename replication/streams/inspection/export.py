@@ -1,4 +1,4 @@
-"""The records of one stream in a stopped node's folder, with those that are only in its log yet."""
+"""The records of one stream in a stopped node's folder, including those only in the Raft log."""
 
 from __future__ import annotations
 
@@ -29,10 +29,12 @@ from .survey import log_behind, replay
 def records(
     folder: StoppedFolder, name: str, fence: Succession | None = None
 ) -> Iterator[tuple[str | None, StoredRecord]]:
-    """Yield the records up to the end of the log, whether or not a majority had them. With each
-    comes its partition, if the stream has several. With a `fence`: only what the new cluster lacks.
+    """Yield the records up to the end of the log, whether or not a majority had them.
 
-    Blocks, and needs memory for the log behind the checkpoint. Raises UnknownName, Damaged at the
+    Each comes with its partition, if the stream has several. With a `fence`, yield only the records
+    that the new cluster lacks.
+
+    Blocks, and needs memory for the log after the checkpoint. Raises UnknownName, Damaged at the
     first record that cannot be read, and other StorageErrors.
     """
     machine, logs = StateMachine(Recent(0), 0), dict[int, LogState]()
@@ -73,10 +75,10 @@ def records(
 
 
 def shared_until(fence: Succession, stream: Stream, batch: Batch) -> int:
-    """Return the offset up to which the new cluster has an old one's batch; 0 if it has none of it.
+    """Return the offset up to which the new cluster has the old one's batch; 0 if not at all.
 
-    Compaction merges batches from before and after the take-over. Their places tell the Raft
-    indexes, and the stream's epochs the terms. Raises CorruptBatch.
+    Compaction merges batches from before and after the site failover. Their global positions give
+    the Raft indexes, and the stream's epochs give the terms. Raises CorruptBatch.
     """
     if fence.shares(batch.index, batch.term):
         return batch.next_offset

@@ -1,7 +1,7 @@
 """The extent of a stopped node's data: the state after the last entry of its log.
 
-The log behind the checkpoint is applied in memory, to its end: also entries of which nobody knows
-whether a majority had them. Nothing on the disk is changed.
+The whole log after the checkpoint is applied in memory, including entries that may not have reached
+a majority. Nothing on the disk is changed.
 """
 
 from __future__ import annotations
@@ -40,16 +40,16 @@ class Survey:
     last_term: int
     streams: dict[str, StreamExtent]
     damage: str | None
-    """The first damage met, if any; the other fields go as far as the data does without it."""
+    """The first damage found, if any; the other fields describe the data that is readable."""
 
     @property
     def reach(self) -> tuple[int, int]:
-        """Sort key: of two nodes the greater has all that was acknowledged, if either has."""
+        """Sort key: of two nodes, the greater has all acknowledged entries if either does."""
         return self.last_term, self.last_index
 
 
 def survey(folder: StoppedFolder) -> Survey:
-    """Survey a folder; blocks, and holds the log's tail in memory. StorageError, OSError."""
+    """Survey a folder. Blocks, and holds the log's tail in memory. Raises StorageError, OSError."""
     machine = StateMachine(Recent(0), 0)
     damages = [str(finding.reason) for finding in folder.findings if finding.is_damage]
     path = checkpoint.path_in(folder.path)

@@ -1,12 +1,12 @@
-"""Everything on a stopped node's disk that has a checksum, read and compared.
+"""Reads and verifies everything on a stopped node's disk that has a checksum.
 
-In the order in which a start would rely on it: marks, checkpoint, write-ahead log, the streams'
-segments as far as the checkpoint knows them durable, what was staged of another node's snapshot.
+The order is that in which startup relies on the files: marks, checkpoint, write-ahead log, the
+streams' segments up to their checkpointed lengths, and staged parts of a fetched snapshot.
 
-- *Damage*: bytes known durable are bad or gone.
-- A *remark*: what a crash or an interrupted fetch leaves behind, which the next start deals with.
+- *Damage*: bytes known durable are corrupt or missing.
+- A *remark*: leftovers of a crash or an interrupted fetch, which the next start cleans up.
 
-A committed snapshot that the next start puts in place counts as in place.
+A committed snapshot that the next start will install is treated as installed.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Tally:
 
 @dataclass(slots=True)
 class _Checkpointed:
-    """The contents of the checkpoint in force."""
+    """The contents of the current checkpoint."""
 
     path: str
     meta: Meta | None = None
@@ -64,7 +64,7 @@ class Verification:
     def __init__(
         self, folder: StoppedFolder, advance: Callable[[int], None] = lambda size: None
     ) -> None:
-        """`advance` is told the bytes read, on the way to `bytes_total`. Raises OSError."""
+        """`advance` is called with the bytes read, out of `bytes_total`. Raises OSError."""
         self.tally = Tally()
         self._folder = folder
         self._advance = advance
@@ -91,7 +91,7 @@ class Verification:
     # ---- checkpoints
 
     def _read_checkpoints(self) -> _Checkpointed:
-        """Return the checkpoint in force: a committed snapshot's, else the node's own."""
+        """Return the current checkpoint: a committed snapshot's, else the node's own."""
         own_path = checkpoint.path_in(self._folder.path)
         own = self._read_checkpoint(own_path)
         if not self._folder.files.exists(own_path + FETCHED):

@@ -1,14 +1,14 @@
-"""Damaged bytes of the streams' segments, replaced from other nodes while everything goes on.
+"""Online repair: replaces damaged bytes in the streams' segments with copies from other nodes.
 
-Replicas' segments are equal byte for byte, so what one node cannot read any more another one has.
-Damage is reported by its place, a stream and an offset: by a reader, a peer's request, the scrub or
-the start. One place at a time is taken up:
+Replicas' segments are identical byte for byte, so another node can supply what this one cannot
+read. Damage is reported by stream and offset: by a reader, a peer's request, the scrub or startup.
+One damaged range is repaired at a time:
 
     is it still there?  →  ask the leader, then the others  →  repair, and verify what follows
 
-A copy comes checked from the other node's own files, and is checked again here, against its
-surroundings too, before anything is written. A place that nobody could help with is tried again
-later; one whose stream was deleted or whose segment was trimmed away is forgotten.
+The other node verifies its copy, and this node verifies it again, also against the neighbouring
+batches, before writing anything. If no peer has a usable copy, the repair is retried later. It is
+dropped if the stream was deleted or the segment was trimmed.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ from .scrub import Scrub
 logger = logging.getLogger("cute_logger.replication.repair.repairs")  # the released name
 
 PENDING_MAX = 1_000
-"""Pending repairs, at most; damage beyond that is forgotten, and found again later."""
+"""Maximum number of pending repairs; further damage is ignored until it is found again."""
 COPY_BYTES_MAX = 1 << 20
-"""Size of a copy for another node, at most; a larger batch goes whole."""
+"""Maximum size of a copy for another node; a single larger batch is sent whole."""
 AGAIN_S = 1.0
-"""Pause after all nodes were asked in vain; it doubles up to `AGAIN_S_MAX`."""
+"""Pause after no node had a usable copy; it doubles up to `AGAIN_S_MAX`."""
 AGAIN_S_MAX = 10.0
 AWAY = "away"
-"""State of a copy whose node cannot be reached, or did not answer."""
+"""State of a copy whose node cannot be reached, or did not respond."""
 DAMAGED = "damaged"
 """State of a copy that is damaged or missing on its node too."""
 UNFIT = "unfit"
@@ -90,6 +90,13 @@ class Repaired(NamedTuple):
 
 
 class Repairs:
+    """Repairs this node's damaged batches from peers, and serves the peers' repair requests.
+
+    It owns the scrub and a bounded table of pending repairs, by stream id and offset. One repair
+    runs at a time. A copy is written only if it is verified, and only into the segment generation
+    in which the damage was found.
+    """
+
     def __init__(self, context: WorkContext, renew_checkpoint: Callable[[], None]) -> None:
         self._jobs = context.jobs
         self._core = context.core
@@ -105,7 +112,7 @@ class Repairs:
             self._note(stream_id, damage)
 
     def report(self, stream_id: int, damage: DamagedBatch, then: Then | None = None) -> None:
-        """Have a batch repaired. `then` gets True to read again, False if nobody can help now."""
+        """Repair a batch. Call `then(True)` if the read can be retried, else `then(False)`."""
         pending = self._note(damage.side or stream_id, damage)
         self._wake()
         if then is None:
@@ -133,7 +140,7 @@ class Repairs:
 
     @property
     def unrepaired_count(self) -> int:
-        """Number of pending repairs that no peer could help with so far."""
+        """Number of pending repairs that have failed at least once."""
         return sum(pending.failures > 0 for pending in self._pending.values())
 
     def copies(self, stream_id: int, offset: int) -> dict[str, str]:
@@ -157,7 +164,7 @@ class Repairs:
         ]
 
     def poll(self) -> None:
-        """Step the scrub, and take up the next repair that is due."""
+        """Step the scrub, and start the next repair that is due."""
         now = clock.now()
         self._scrub.poll(now)
         if self._fetcher.is_busy:
@@ -176,7 +183,7 @@ class Repairs:
         node_id = self._core.members.node_id
         pending.copies = {each: AWAY for each in sorted(others) if each != node_id}
         if not peers and len(others) > 1:
-            # No peer is connected, as at a start or in a partition: readers go on waiting.
+            # No peer is connected, as at startup or in a partition: readers keep waiting.
             pending.again_at = clock.now() + AGAIN_S
             return
         self._fetcher.begin(self._repair(pending, peers))
@@ -205,7 +212,7 @@ class Repairs:
         self._put_off(pending)
 
     def on_data(self, peer: str, message: RepairData) -> None:
-        """Take a peer's copy, or its refusal."""
+        """Handle a peer's copy, or its refusal."""
         self._fetcher.answered(peer, message)
 
     def _write(self, pending: PendingRepair, data: bytes) -> Repaired:
@@ -251,7 +258,7 @@ class Repairs:
         self._answer(pending, True)
 
     def _put_off(self, pending: PendingRepair) -> None:
-        """Retry later: nobody can help now, or earlier damage must be repaired first."""
+        """Retry later: no peer has a usable copy, or earlier damage must be repaired first."""
         pause_s = min(AGAIN_S * 2**pending.failures, AGAIN_S_MAX)
         pending.failures = min(pending.failures + 1, 10)
         pending.again_at = clock.now() + pause_s
@@ -268,7 +275,7 @@ class Repairs:
     # ---- another node's damage
 
     def on_read(self, peer: str, request: RepairRead) -> None:
-        """Send the batches that another node lacks, if they are sound here."""
+        """Send the batches that another node lacks, if they are intact here."""
         job = partial(self._copy, request)
         self._jobs.run(WorkerThread.STREAMS, job, partial(self._copied, peer, request))
 

@@ -1,9 +1,9 @@
-"""The scrub: reads all segments and the checkpoint slowly, to find damage while peers can help.
+"""The scrub: slowly reads all segments and the checkpoint, to find damage while it is repairable.
 
-One small job at a time on the streams thread, so that whoever wants something else from the disk
-waits for one piece at most. At a damaged place it waits a while for the repair and goes on from
-there. If the repair does not come, it goes on with the next segment: another node that cannot help
-with one place will hardly help with the next.
+It runs one small job at a time on the streams thread, so other disk work waits for one piece at
+most. When it finds damage, it waits a while for the repair and then continues from there. If the
+repair does not arrive, it skips to the next segment: a peer that cannot supply one batch is
+unlikely to supply the next.
 """
 
 from __future__ import annotations
@@ -27,11 +27,11 @@ logger = logging.getLogger("cute_logger.replication.repair.scrub")  # the releas
 
 PIECE_BYTES = 64 << 10
 STEP_BYTES_MIN = 16 << 10
-"""Bytes that a job is charged at least, however little it read."""
+"""Minimum number of bytes that a job is charged against the rate limit."""
 FIRST_S = 10.0
 """Time from the start to the first round."""
 LATE_S_MAX = 1.0
-"""Lost time that the pace makes up for, at most."""
+"""Maximum delay that the rate limiter catches up on."""
 REPAIR_S = 10.0
 
 
@@ -43,6 +43,12 @@ class Damages(Protocol):
 
 
 class Scrub:
+    """Verifies the checkpoint and every stream in rounds, at `scrub_bytes_per_s`.
+
+    It owns only its progress in the current round, and has at most one job in flight. It writes
+    nothing itself: it reports damage to `Damages`, or requests a new checkpoint.
+    """
+
     def __init__(
         self, context: WorkContext, damages: Damages, renew_checkpoint: Callable[[], None]
     ) -> None:
@@ -98,7 +104,7 @@ class Scrub:
         self._next(size or 0)
 
     def _next(self, size: int) -> None:
-        """Set the next step by the bytes just read, or the next round after the last."""
+        """Schedule the next step from the bytes just read, or the next round after the last."""
         assert self._next_at is not None
         if self._streams or self._is_at_checkpoint:
             self._next_at += max(size, STEP_BYTES_MIN) / self._limits.scrub_bytes_per_s
@@ -144,10 +150,10 @@ class Scrub:
 
 
 class CheckpointScrub:
-    """The scrub of the checkpoint, a section at a time.
+    """The scrub of the checkpoint, one section at a time.
 
-    A damaged checkpoint is simply written anew, since memory has all of what it says. Unnoticed, it
-    would make the next start fetch everything from another node.
+    A damaged checkpoint is simply rewritten, since all of its state is in memory. If it went
+    unnoticed, the next start would have to fetch everything from another node.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
-"""One page of a search for a range or a prefix: in order of value, ties by offset.
+"""One page of a range or prefix search, ordered by value and then by offset.
 
-The index's order is merged with that of a scan of what it does not cover, so that scan has to be
-whole; if it would be too long, NotReady. A record with several values in the range counts once, at
-the first of them.
+Index hits are merged with a scan of the records that the index does not cover. That scan must be
+complete; if it would be too long, the search raises NotReady. A record with several values in the
+range is returned once, at the first of them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from .scan import ROUNDS, SCAN_BYTES, VISITS_MAX, Scan
 from .terms import Terms
 
 TAIL_RECORDS_MAX: Final = 20_000
-"""Records that the secondary index may lag behind."""
+"""Maximum number of records by which the secondary index may lag."""
 TAIL_WAIT_S: Final = 2.0
 TAIL_LOOK_S: Final = 0.02
 FIRST_HITS_MAX: Final = 100_000
@@ -35,22 +35,22 @@ FIRST_HITS_MAX: Final = 100_000
 
 
 class FirstHits:
-    """The hit at which searches of arrays meet each record, remembered from page to page.
+    """The first hit of each record in searches of arrays, remembered across pages.
 
-    Each further element in the range is a hit too, and would have the record parsed again.
+    Each further element in the range is also a hit, and would make the search parse it again.
     """
 
     def __init__(self) -> None:
         self._hashes: dict[tuple[Hashable, int], int] = {}
 
     def keep(self, search: Hashable, firsts: Mapping[int, bytes]) -> None:
-        """Remember the encoded values at which `search` meets records, by offset."""
+        """Remember the encoded value at which `search` first finds each record, by offset."""
         if len(self._hashes) + len(firsts) > FIRST_HITS_MAX:
             self._hashes = {}
         self._hashes.update({(search, offset): hash(value) for offset, value in firsts.items()})
 
     def rules_out(self, search: Hashable, hit: Hit) -> bool:
-        """Return True if `search` is known to meet the hit's record at another value."""
+        """Return True if `search` is known to return the hit's record at another value."""
         known = self._hashes.get((search, hit.offset))
         return known is not None and known != hash(hit.value)
 
@@ -60,7 +60,7 @@ class _InRange:
 
     def __init__(self, terms: Terms) -> None:
         self.firsts: dict[int, bytes] = {}
-        """The encoded value at which the search meets each accepted record, by offset."""
+        """The encoded value at which the search first finds each accepted record, by offset."""
         self.sources = (terms.source,)
         self.values_seen = 0
         self._terms = terms
@@ -76,7 +76,7 @@ class _InRange:
         return first is not None
 
     def may_be_in(self, body: bytes) -> bool:
-        """Return True: the bytes of a batch do not tell whether a value lies in a range."""
+        """Return True: a byte search of a batch cannot rule out a range."""
         return True
 
 
@@ -108,7 +108,7 @@ class ValueSearch(Scan):
         self._end = stream.next_offset
 
     async def after(self, after: Hit | None) -> Hit | None:
-        """Fill the page from behind the hit `after`; return the next `after`, None at the end."""
+        """Fill the page from past the hit `after`; return the next `after`, None at the end."""
         await self._catch_up()
         after = await self._fill(after)
         if after is not None and self._terms.source.is_array:
@@ -116,7 +116,7 @@ class ValueSearch(Scan):
         return after
 
     async def _fill(self, after: Hit | None) -> Hit | None:
-        # The last round passes over the other elements of large arrays.
+        # The last round skips the remaining elements of large arrays.
         for least in (*ROUNDS, VISITS_MAX):
             hits, stop = await self._hits(after, max(least, self.page.room + 1))
             done = await self._take([hit.offset for hit in hits], partial(self._is_duplicate, hits))
@@ -128,7 +128,7 @@ class ValueSearch(Scan):
         return after
 
     async def _hits(self, after: Hit | None, count: int) -> tuple[list[Hit], Hit | None]:
-        """Return about `count` hits behind `after`, and the last entry visited; None at the end."""
+        """Return about `count` hits past `after`, and the last entry visited (None at the end)."""
         is_reverse = self._terms.is_descending
         low, high = self._terms.span()
         if after is not None and is_reverse:
@@ -137,7 +137,7 @@ class ValueSearch(Scan):
             low = _key(after) + b"\0"
         uncommitted, covered = self._uncommitted(low, high)
         through, hits, stop = await self._look_up(low, high, count)
-        if through in covered:  # else the tree has failed, or has got further meanwhile
+        if through in covered:  # otherwise the tree has failed, or has advanced meanwhile
             hits += (hit for hit in map(split, uncommitted) if through <= hit.offset < self._end)
             through = covered.stop
         hits += await self._tail(max(through, self.stream.log_start_offset), low, high)
@@ -161,7 +161,7 @@ class ValueSearch(Scan):
         return found, range(view.through, view.end) if len(found) <= VISITS_MAX else range(0)
 
     def _is_duplicate(self, hits: list[Hit], number: int) -> bool:
-        """Return True if the search is known to meet the hit's record at another value."""
+        """Return True if the search is known to return the hit's record at another value."""
         hit = hits[number]
         if (first := self._firsts.get(hit.offset)) is not None:
             return first != hit.value

@@ -1,7 +1,7 @@
-"""Search cursors: opaque to clients, good on every node.
+"""Search cursors: opaque to clients, and valid on every node.
 
-A cursor has the secondary index's id, so that one of another definition is refused; a digest of the
-search; and the Raft index that its page showed, so that the next page sees no less. In a search by
+A cursor holds the secondary index's id, so that it is refused after a redefinition; a digest of the
+search; and the Raft index of its page, so that the next page is at least as recent. In a search by
 query the digest covers the ids of all its indexes.
 """
 
@@ -29,12 +29,12 @@ class Moment(msgspec.Struct, frozen=True, array_like=True):
     """The bounds that the first page of a search by query fixes for all pages."""
 
     start: Number
-    """Offset below which no record is wanted."""
+    """Lowest offset to return."""
     high_watermark: Number
     from_ms: Number
-    """Earliest timestamp wanted: `-10m` must not move from page to page."""
+    """Earliest timestamp to return; a relative time like `-10m` must not move between pages."""
     to_ms: Number
-    """Timestamp from which on no record is wanted."""
+    """Exclusive upper bound on timestamps."""
 
 
 class Cursor(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):

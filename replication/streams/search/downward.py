@@ -1,4 +1,4 @@
-"""Reading a stream downward: from an offset to those before it."""
+"""Reads a stream backwards, from an offset towards its start."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import Final, TypeAlias
 from cute_logger.storage.batches.batch import Batch
 
 Read: TypeAlias = Callable[[int, int], Awaitable[Sequence[Batch]]]
-"""Returns whole batches from the one that holds an offset: about so many bytes, one at least."""
+"""Returns about the given bytes of whole batches, at least one, from an offset's batch on."""
 
 _SHARE: Final = 0.75
 """Share of the allowed bytes that a read aims at, so that few reads end too early."""
 
 
 class Descent:
-    """Batches from an offset downward, some at a time, the newest first.
+    """Reads batches in descending order, several at a time.
 
-    A log finds a batch by its offset, not the one before it. So each read begins some records below
-    what was read last: as many as fit, judged by the size of the records there. If they do not fit,
-    the next try begins nearer.
+    A log can find a batch by offset, but not its predecessor. So each read starts below the
+    previous one by as many records as should fit, estimated from the size of nearby records. If
+    they do not fit, the next attempt starts closer.
     """
 
     def __init__(self, read: Read, at: int, record_bytes: float) -> None:
         """Begin below offset `at`; `record_bytes` estimates the size of a record."""
         self.at = at
-        """Offset from which the records were read, or passed over."""
+        """Offset from which on the records have been read or skipped."""
         self._read = read
         self._record_bytes = record_bytes
         self._large_at = 0
@@ -35,9 +35,10 @@ class Descent:
     async def next(
         self, low: int, bytes_max: int, records_max: float = math.inf
     ) -> Sequence[Batch]:
-        """Return the batches directly below `at`, about `bytes_max` bytes, and lower `at` to them.
+        """Return about `bytes_max` bytes of batches directly below `at`, and lower `at` to them.
 
-        Without any batch, there is none down to offset `low`. Raises what `read` raises.
+        An empty result means that there is no batch down to offset `low`. Raises what `read`
+        raises.
         """
         while self.at > low:
             fitting = int(min(_SHARE * bytes_max / self._record_bytes, records_max))
@@ -57,7 +58,7 @@ class Descent:
         return ()
 
     async def _up_from(self, begin: int, bytes_max: int) -> tuple[list[Batch], int]:
-        """Read from `begin` to `at`, or until it is too much. One read may end with a file."""
+        """Read from `begin` to `at`, or up to `bytes_max`. One read may stop at a file's end."""
         batches: list[Batch] = []
         size, end = 0, begin
         while end < self.at and size < bytes_max:

@@ -18,17 +18,17 @@ from ...state.stream import Stream
 from .parts import MATCH_BYTES, Reader, size_of
 
 FETCH_BYTES: Final = 32 << 20
-"""Cost of looking up and checking the records of one page, in decompressed bytes, about at most."""
+"""Approximate limit on the cost of loading and checking one page, in decompressed bytes."""
 STEP_BYTES: Final = 4 << 20
-"""Decompressed bytes passed over in one step, on the event loop or the streams thread."""
+"""Decompressed bytes scanned in one step, on the event loop or the streams thread."""
 ON_LOOP_BATCH_BYTES: Final = 1 << 20
 """Size of the largest batch from which records are picked on the event loop."""
 ON_LOOP_ROWS: Final = 4_000
-"""Records of a batch picked on the event loop, at most: passing over this many takes 0.1 ms."""
+"""Maximum records in a batch that is read on the event loop: skipping this many takes 0.1 ms."""
 CACHE_BYTES: Final = 16 << 20
 """Memory of the records that are kept for later searches."""
 _RECORD_BYTES: Final = 600
-"""Memory of a decoded record with a few headers, beside its bytes."""
+"""Memory overhead of a decoded record with a few headers."""
 CHUNK: Final = 128
 """Hits whose records are looked up together, so that a batch with many is decoded once."""
 
@@ -37,10 +37,10 @@ Sized: TypeAlias = tuple[StoredRecord, int]
 
 
 class RecordCache:
-    """Records that searches have found lately, of all streams.
+    """A cache of the records that searches have found recently, for all streams.
 
-    An aggregate is loaded again and again, and each of its events lies in another batch: to find a
-    record in its batch costs ten times as much as all the rest.
+    An aggregate is loaded repeatedly, and each of its events is in a different batch. Finding a
+    record in its batch costs ten times as much as the rest of the search.
     """
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class RecordCache:
         self._swaps = 0
 
     def get(self, stream_id: int, offsets: Sequence[int], swaps: int) -> dict[int, Sized]:
-        """Return those of the records that are here; `swaps` is the `Reader`'s."""
+        """Return the cached records among `offsets`; `swaps` is the `Reader`'s."""
         if swaps != self._swaps:  # compaction has removed some
             self._young, self._old, self._young_bytes, self._swaps = {}, {}, 0, swaps
         young, old = self._young, self._old
@@ -86,13 +86,13 @@ class Fetched:
         self._bytes_left = FETCH_BYTES
         self._room = MATCH_BYTES
         self._on_loop_bytes = 0
-        """Bytes of batches passed over since the search last left the event loop."""
-        # The indexer has decoded every hit's batch; only such an index has entries of placeholders.
+        """Bytes of batches scanned since the search last yielded the event loop."""
+        # The indexer has decoded every hit's batch; only an UNREADABLE index lists placeholders.
         self._is_decodable = not any(UNREADABLE in each.on for each in stream.indexes.values())
 
     @property
     def is_spent(self) -> bool:
-        """True once as much was read as one page may cost."""
+        """True once the page's read budget is used up."""
         return self._bytes_left <= 0
 
     def charge(self, cost: int) -> None:
@@ -153,7 +153,7 @@ class Fetched:
                 self._bytes_left -= batch.size
             records = batch.records_at(wanted, is_decodable=self._is_decodable)
         except CorruptBatch:
-            return  # its bytes are those that were appended: nobody can read records from them
+            return  # these are the bytes as appended, so no node can decode them
         for record in records:
             size = size_of(record)
             self.records[record.offset] = record, size

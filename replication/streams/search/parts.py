@@ -1,4 +1,4 @@
-"""The parts of a search: its reader, what it wants, a page with room, the scan of batches."""
+"""Building blocks of a search: the reader, the predicate, the page, and the scan of batches."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ JOB_COST: Final = 2 << 20
 
 
 class Wanted(Protocol):
-    """The records that a search is for."""
+    """The predicate that selects a search's records."""
 
     values_seen: int
     """Number of values that `accepts` has extracted so far."""
@@ -51,14 +51,14 @@ class Reader(Protocol):
     """The reads that a search awaits."""
 
     async def batches(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Return whole batches from `offset` on; none if the stream is gone. OffsetTrimmed."""
+        """Return whole batches from `offset`; none if the stream is gone. Raises OffsetTrimmed."""
 
     @property
     def swaps(self) -> int:
         """Number of times that compaction has replaced a file."""
 
     def at_hand(self, stream: Stream, offset: int, bytes_max: int) -> list[Batch]:
-        """Return what `batches` does, if it is in memory; else nothing."""
+        """Like `batches`, but only from memory; empty if they are not cached."""
 
     async def run(self, job: Callable[[], T]) -> T:
         """Run `job` on the streams thread."""
@@ -67,7 +67,7 @@ class Reader(Protocol):
         """Run a long `job` that touches no files, on a thread that no write waits for."""
 
     async def run_together(self, job: Callable[[], T]) -> T:
-        """Run a short `job` as `run` does, in one go with others that come at the same time."""
+        """Like `run` for a short `job`, but batched with others that arrive at the same time."""
 
     def read_file(self, stream: Stream, offset: int) -> list[Batch]:
         """Return the batch that holds `offset`, if a file has it; on the streams thread.
@@ -78,14 +78,14 @@ class Reader(Protocol):
 
 @dataclass(slots=True)
 class FilterCounts:
-    """Segments that filters were asked about and ruled out, since the node started."""
+    """Counts of segments checked against filters and ruled out, since the node started."""
 
     looked_at: int = 0
     skipped: int = 0
 
 
 class Part(NamedTuple):
-    """Some records, and the offset at which to go on; None at the end."""
+    """Some records, and the offset at which to continue; None at the end."""
 
     records: list[StoredRecord]
     offset: int | None
@@ -93,12 +93,12 @@ class Part(NamedTuple):
 
 @dataclass(slots=True)
 class Page:
-    """Room for the records of one page."""
+    """The records of one page, and its limits."""
 
     limit: int
     bytes_max: int
     looks_ahead: bool = True
-    """True to look for one hit more than fits, which tells whether there is a next page."""
+    """True to look for one more hit than fits, to find out whether there is a next page."""
     records: list[StoredRecord] = field(default_factory=list)
     size: int = 0
 
@@ -121,7 +121,7 @@ class Page:
 
 
 def index_newest(trees: Collection[TreeContent], reader: Reader, end: int) -> None:
-    """Have the indexes cover the records below `end`, as far as that is cheap."""
+    """Extend the indexes to the records below `end`, as far as that is cheap."""
     for tree in trees:
         if (newest := tree.newest) is not None and newest.end < end:
             arrays = sum(each.source.is_array for each in trees)
@@ -143,7 +143,7 @@ def matches(
 ) -> Scanned:
     """Return the matches at `offsets`, until they exceed MATCH_BYTES or the work JOB_COST.
 
-    With `is_down` the newest come first, as the batches have to. Raises Unreadable.
+    With `is_down`, `batches` must be newest first, and so is the result. Raises Unreadable.
     """
     found: list[StoredRecord] = []
     left, size, seen = MATCH_BYTES, 0, wanted.values_seen
@@ -164,7 +164,7 @@ def matches(
                 continue
             records = batch.records(body)
         except CorruptBatch:
-            continue  # its bytes are those that were appended: nobody can read records from them
+            continue  # these are the bytes as appended, so no node can decode them
         for record in reversed(records) if is_down else records:
             if record.offset not in offsets:
                 continue

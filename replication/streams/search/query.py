@@ -55,7 +55,7 @@ class Query:
 
     def __init__(self, items: Sequence[Sequence[Term]], times: range | None = None) -> None:
         """`times` are the timestamps that a record may have, in ms; None: any."""
-        # People write the common term first, a type before a tag; the rare one rules out more.
+        # Users write the common term first (a type before a tag); the rare one rules out more.
         self._items = [item[::-1] for item in items]
         self._times = times
         self.values_seen = 0
@@ -104,10 +104,10 @@ class Query:
         return False
 
     def indexed(self, reader: Reader, end: int) -> tuple[Items, int]:
-        """Return the terms that trees can answer now, and the offset below which they can.
+        """Return the terms that trees can evaluate now, and the offset below which they can.
 
-        Every match is among what these find. The offset is 0 if an item has no such term. The
-        indexes first take in the newest records below `end`.
+        These terms find a superset of the matches. The offset is 0 if an item has no such term. The
+        indexes are first extended with the newest records below `end`.
         """
         used = {term.tree: None for item in self._items for term in item if term.tree is not None}
         index_newest(used, reader, end)
@@ -123,6 +123,6 @@ class Query:
         return items, min(view.end for terms in items for view, _ in terms)
 
     def filtered(self) -> Term | None:
-        """Return a term with Bloom filters that every match has to meet, if there is one."""
+        """Return a term with Bloom filters that every match must satisfy, if there is one."""
         terms = self._items[0] if len(self._items) == 1 else ()
         return next((term for term in terms if term.filters is not None), None)

@@ -26,11 +26,11 @@ class AskedQuery:
 
     items: AskedItems
     after: int | None = None
-    """Offset after which all matches are wanted; None: those that are kept."""
+    """Offset after which every match is required; None for whatever is retained."""
     from_ms: int = 0
-    """Earliest timestamp wanted."""
+    """Earliest timestamp to return."""
     to_ms: int = END_MS
-    """Timestamp from which on no record is wanted."""
+    """Exclusive upper bound on timestamps."""
     is_descending: bool = False
 
     @property
@@ -79,7 +79,7 @@ async def query_page(
         if known.moment is None or known.moment.high_watermark > stream.next_offset:
             raise BadSearch("cursor: it belongs to another search", field="cursor")
         moment, at = known.moment, min(known.offset, known.moment.high_watermark)
-    # Records carry their own timestamps, in any order: no offset ends a range of time.
+    # Records carry their own timestamps, in any order, so a time range has no end offset.
     to_ms = moment.to_ms if moment.to_ms < END_MS else END_MS + 1
     times = range(moment.from_ms, to_ms) if moment.from_ms or to_ms < END_MS else None
     search = searches.of(stream, searches.query(stream, asked.items, times), page)
@@ -88,7 +88,7 @@ async def query_page(
     else:
         start, position = at, await search.up(at, moment.high_watermark)
     if asked.after is not None:
-        check_kept(stream, start)  # a search passes over what is trimmed
+        check_kept(stream, start)  # a search skips trimmed records
     if position is not None:
         cursor = pack_cursor(stream.id, 0, digest, applied_index, position, moment)
     return QueryPage(page.records, None if position is None else cursor, moment.high_watermark)

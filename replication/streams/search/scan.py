@@ -1,12 +1,12 @@
-"""The base of all searches: one page, filled from an index's hits and by a scan for matches.
+"""The base of all searches: one page, filled from index hits and by scanning.
 
-An index is a hint: every hit is looked up and checked against its record, so what is stale in it
-(trimmed, compacted away, cut) does no harm. What it does not cover yet is read; so an answer is
-right while it is being built, and newest records are never missing.
+An index is only a hint: every hit is loaded and checked against its record, so stale entries
+(trimmed, compacted away) and truncated values do no harm. Records that it does not cover yet are
+scanned, so results are correct while it is being built, and never miss the newest records.
 
-A page ends with `limit` records, or when it has cost enough: it may then be short, even empty, and
-its cursor goes on from there. No cursor: nothing more. Everything awaits only what `Reader` offers,
-so a simulator can drive it.
+A page ends at `limit` records, or when its cost budget is used up. It may then be short or even
+empty, and its cursor continues from there. No cursor means that there are no more results. All
+awaits go through `Reader`, so that a simulator can drive a search.
 """
 
 from __future__ import annotations
@@ -37,17 +37,20 @@ from .parts import (
 T = TypeVar("T")
 
 SCAN_BYTES: Final = 8 << 20
-"""Cost of one page of a scan, about at most: decompressed bytes, and VALUE_COST for each value."""
+"""Approximate cost limit of a page of a scan: decompressed bytes, plus VALUE_COST per value."""
 VISITS_MAX: Final = 20_000
-"""Index entries visited or sought for one page, about at most."""
+"""Approximate limit on the index entries visited or sought for one page."""
 ROUNDS: Final = (1, 32, 1_024)
-"""Least number of hits in each look-up of one page. More follow only while hits turn out not to
-match: else a page of one record would end at the first of a million that were compacted away.
+"""Minimum number of hits in each successive look-up of one page.
+
+Further rounds run only while hits fail to match. Without them, a page of one record would end at
+the first of a million hits that were compacted away.
 """
 PIECE_BYTES: Final = 256 << 10
 ON_LOOP_PARSED_BYTES: Final = 256 << 10
-"""Bytes that a search parses on the event loop before it lets other callbacks run. They count once
-for each source, and `_ARRAY_WEIGHT` times for an array.
+"""Bytes that a search parses on the event loop before it lets other callbacks run.
+
+They count once for each source, and `_ARRAY_WEIGHT` times for an array.
 """
 _ARRAY_WEIGHT: Final = 4
 
@@ -65,7 +68,7 @@ class Scan:
         self._left_bytes = SCAN_BYTES
         self._fetched = Fetched(stream, reader, cache)
         self._misses = 0
-        """Hits whose record was gone or not wanted."""
+        """Number of hits whose record was gone or did not match."""
         self._is_match: dict[int, bool] = {}
         """Whether the record matches, by offset: an array has many hits, but is parsed once."""
         self._parsed_on_loop = 0
@@ -113,7 +116,7 @@ class Scan:
         self._fetched.charge(VALUE_COST * (wanted.values_seen - seen))
 
     async def _read_matches(self, start: int, end: int) -> Part:
-        """Return the matches among the next records from `start` on, and where to go on."""
+        """Return the matches among the next records from `start` on, and where to continue."""
         if start >= end:
             return Part([], None)
         try:

@@ -1,7 +1,7 @@
-"""One page of a search by query, in order of offset; a key or one value is a query too.
+"""One page of a search by query, in offset order; a key or a single value is also a query.
 
-Upward the indexes' entries come first, then a scan of what they do not cover; downward it is the
-other way round. A scan passes over the segments that Bloom filters rule out.
+An ascending search uses the index entries first, then scans what they do not cover; a descending
+one does the reverse. A scan skips the segments that Bloom filters rule out.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from .query import Query
 from .scan import PIECE_BYTES, ROUNDS, VISITS_MAX, Scan
 
 ON_LOOP_SEEKS: Final = 500
-"""Seeks among entries in memory that the event loop may have to make, about 5 µs each."""
+"""Maximum number of in-memory seeks on the event loop, about 5 µs each."""
 _FILTERS_A_JOB: Final = 8
 
 
@@ -118,7 +118,7 @@ class Search(Scan):
         def job() -> Matched:
             matched = find()
             if matched.offsets and count == 1:
-                # A second change of threads would cost more than the read.
+                # A second thread switch would cost more than the read.
                 self._fetched.load_from_file(matched.offsets[0])
             return matched
 

@@ -35,18 +35,25 @@ from .terms import Asked, Terms, parsed
 logger = logging.getLogger("cute_logger.replication.search.searches")  # the released name
 
 WARN_FROM_RECORDS: Final = 1_000
-"""Records that a read by key may have to scan before the missing index is worth a warning."""
+"""Number of records that a read by key may scan before a missing index causes a warning."""
 NEWEST_S: Final = 10.0
 """Time that a look-up of a key without a secondary index may take."""
 _MAPPED_SEEKS: Final = 16
 """Values of a condition, and seeks in its trees, beyond which a worker thread does the look-up."""
 _NEEDLE_BATCHES: Final = 8
-"""Newest batches whose bytes a condition searches, rather than have the indexes decode them."""
+"""Maximum number of newest batches that a condition byte-searches instead of decoding."""
 _KEYS: Final = source_of(KEY)
 _BTREE_KEY: Final = (BTREE, KEY)
 
 
 class Searches:
+    """The entry point for searches, key look-ups and condition checks on this node.
+
+    It chooses the index or filters for each search, and owns the caches that searches share.
+    Indexes only speed a search up: every hit is checked against its record, and records that are
+    not indexed yet are scanned.
+    """
+
     def __init__(self, indexer: Indexer, reader: Reader) -> None:
         self.counts = FilterCounts()
         self._indexer = indexer
@@ -55,7 +62,7 @@ class Searches:
         self._first_hits = FirstHits()
         self._mapped = MappedReads()
         self._warned: WeakSet[Stream] = WeakSet()
-        """Streams of which the log has said that they lack an index on keys."""
+        """Streams for which the warning about a missing key index has been logged."""
 
     async def search(
         self,
@@ -108,9 +115,9 @@ class Searches:
     async def newest(self, stream: Stream, key: bytes, as_of: int | None) -> StoredRecord:
         """Return the newest record of the key, at or below offset `as_of`.
 
-        A tombstone counts as none: the answer must not depend on when compaction removes it. Raises
-        UnknownKey; OffsetTrimmed if everything up to `as_of` was; NotReady if a scan took too long:
-        filters are then being built that make the next one shorter.
+        A tombstone counts as no record: the result must not depend on when compaction removes it.
+        Raises UnknownKey; OffsetTrimmed if everything up to `as_of` was trimmed; NotReady if a scan
+        took too long, in which case filters are being built that shorten the next one.
         """
         if as_of is not None and as_of < stream.log_start_offset:
             raise OffsetTrimmed(
@@ -135,7 +142,7 @@ class Searches:
     async def of_key(
         self, stream: Stream, key: bytes, offsets: range, page: Page, *, is_descending: bool
     ) -> int | None:
-        """Fill `page` with the key's records among `offsets`, and return where to go on.
+        """Fill `page` with the key's records among `offsets`, and return where to continue.
 
         Returns None, with an empty page, if there is no btree index on keys.
         """
@@ -173,14 +180,14 @@ class Searches:
             start, at = at, await search.up(at, offsets.stop)
             if search.page.records:
                 return search.page.records[0].offset
-            check_kept(stream, start)  # a search passes over what is trimmed while it waits
+            check_kept(stream, start)  # a search skips records that are trimmed while it waits
         return None
 
     def skip_on_loop(self, stream: Stream, query: Query, offsets: range) -> int:
-        """Return the first of the offsets that a short look on the event loop does not rule out.
+        """Return the first of the offsets that a quick check on the event loop does not rule out.
 
-        This is for conditions, which the leader alone judges: if its disk hangs just when a page is
-        missing, the others replace it, as they would have done anyway. Raises OffsetTrimmed.
+        This is for conditions, which only the leader checks: if its disk hangs on a page fault, the
+        other nodes elect a new leader, as they would have done anyway. Raises OffsetTrimmed.
         """
         check_kept(stream, offsets.start)
         items, covered = query.indexed(self._reader, 0)
@@ -195,7 +202,7 @@ class Searches:
         return query.indexed(self._reader, 0)[1]
 
     def _bytes_rule_out(self, stream: Stream, query: Query, offsets: range) -> bool:
-        """Return True if the offsets lie in a few batches in memory whose bytes rule them out."""
+        """Return True if a byte search of a few cached batches proves that no record matches."""
         if not offsets:
             return True
         batches = self._reader.at_hand(stream, offsets.start, ON_LOOP_BYTES)

@@ -51,8 +51,8 @@ class Asked:
     """Type of `eq`, `ge` and `lt`."""
 
     def digest(self) -> bytes:
-        """Return the digest that tells a cursor of this search from those of others."""
-        type_ = () if self.type == "auto" else (self.type,)  # as older nodes have it
+        """Return the digest that distinguishes this search's cursors from those of others."""
+        type_ = () if self.type == "auto" else (self.type,)  # compatible with older nodes
         return xxh3_64_digest(
             msgspec.msgpack.encode(
                 (self.eq, self.ge, self.lt, self.prefix, self.is_descending, *type_)
@@ -78,7 +78,7 @@ class Terms:
         """The ranks that a range covers: with one bound, those of that bound's type."""
 
     def types(self) -> dict[str, str]:
-        """Return what each of `eq`, `ge` and `lt` was taken for."""
+        """Return the type that each of `eq`, `ge` and `lt` was parsed as."""
         given = {"eq": self.eq, "ge": self._ge, "lt": self._lt}
         return {name: _TYPES[value.rank] for name, value in given.items() if value is not None}
 

@@ -1,9 +1,9 @@
 """Catch-up: fetches a snapshot from the leader when this node is too far behind for the log.
 
-A few pieces are asked for at a time, and no faster than the settings allow, so that the leader's
-other work and this connection's heartbeats come in between. Pieces fetched before an interruption
-are used again, whoever leads then: replicas are equal byte for byte. For the same reason a near
-node can send the segments in place of a far leader (`neighbours.py`).
+A few pieces are requested at a time, under a rate limit, so that the leader's other work and this
+connection's heartbeats are not starved. Pieces fetched before an interruption are reused, even
+under a new leader, because replicas are identical byte for byte. For the same reason a nearby node
+can send the segments instead of a distant leader (`neighbours.py`).
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ logger = logging.getLogger("cute_logger.replication.snapshots.catchup")  # the r
 
 PIECES_UNDER_WAY = 8
 UNSYNCED_BYTES_MAX = 1 << 20
-"""The longest write of any version, which is what a process may have left unsynced."""
+"""The largest write of any version, and so the most that a process may have left unsynced."""
 PACE_SLACK_S = 0.02
-"""Idle time that the pace makes up for, at most."""
+"""Maximum idle time that the rate limiter catches up on."""
 WAIT_S = 0.1
-"""Period at which a node that waits for a neighbour looks again."""
+"""Polling interval while waiting for a neighbour."""
 
 
 class Ask(NamedTuple):
-    """A range of bytes to ask the leader for: of a segment or, without a stream, its checkpoint."""
+    """A byte range to request: of a segment or, without a stream, of the checkpoint."""
 
     stream_id: int | None
     base_offset: int
@@ -50,6 +50,13 @@ Write: TypeAlias = Callable[[int, bytes], None]
 
 
 class Catchup:
+    """Fetches the snapshot that the leader offers, and stages it for installation.
+
+    One fetch runs at a time, and a different offer replaces it. At most `PIECES_UNDER_WAY` requests
+    are in flight, and pieces are written in order. `on_fetched` is called only once the whole
+    snapshot is verified and durable.
+    """
+
     def __init__(
         self,
         staging: Staging,
@@ -76,7 +83,7 @@ class Catchup:
         self._send = send
         self._neighbours = neighbours
         self._spares_leader = False
-        """True if the newest piece was not asked of the leader."""
+        """True if the newest piece was requested from a node other than the leader."""
 
     @property
     def index(self) -> int | None:
@@ -84,7 +91,7 @@ class Catchup:
         return self._offer.index if self._offer is not None and self._fetcher.is_busy else None
 
     def offered(self, leader: str, offer: SnapshotOffer) -> None:
-        """Begin to fetch the offered snapshot, or ask again; offers come with each heartbeat."""
+        """Start or continue fetching the offered snapshot; an offer comes with each heartbeat."""
         known = self._offer
         same = known is not None and (known.index, known.size) == (offer.index, offer.size)
         if self._fetcher.is_busy and leader == self._leader and same:
@@ -95,7 +102,7 @@ class Catchup:
         self._fetcher.begin(self._fetch(offer))
 
     def _go_on(self, offer: SnapshotOffer) -> None:
-        """Deal with late answers, and keep the leader from releasing a snapshot that seems idle."""
+        """Handle overdue responses, and keep the leader from releasing the snapshot as idle."""
         if self._spares_leader:
             self._send(self._leader, SnapshotRead(0, offer.index, None, 0, 0, 1))
         if self._fetcher.awaited_peer == self._leader:
@@ -109,7 +116,7 @@ class Catchup:
         self._jobs.run(WorkerThread.STREAMS, self._staging.discard)
 
     def arrived(self, peer: str, message: SnapshotData) -> None:
-        """Take a piece in. If the leader has none, its snapshot is gone: wait for an offer."""
+        """Handle a piece. If the leader has no data, its snapshot is gone: wait for a new offer."""
         if self._fetcher.answered(peer, message) and message.data is None and peer == self._leader:
             self._fetcher.give_up()
 
@@ -135,7 +142,7 @@ class Catchup:
         self._on_fetched()
 
     def _receive(self, wanted: Iterable[tuple[Write, Ask]]) -> Steps:
-        """Ask for all ranges, a few at a time, and have them written in order."""
+        """Request all ranges, a few at a time, and write them in order."""
         under_way: deque[tuple[Write, Ask, Asked]] = deque()
         for write, ask in wanted:
             if len(under_way) == PIECES_UNDER_WAY:
@@ -190,7 +197,7 @@ class Catchup:
         return plan(wanted, held, {row.id: row.chain for row in rows}), held
 
     def _unless_bad(self, job: DiskJob) -> Generator[DiskJob, Any, Any]:
-        """Run a disk job; on BadSnapshot give up, so that the next offer begins anew."""
+        """Run a disk job; on BadSnapshot give up, so that the next offer starts over."""
 
         def judged() -> Any:
             try:

@@ -26,11 +26,11 @@ class SnapshotExchange:
         on_rotten: Callable[[int, DamagedBatch], None],
         room_bytes: Callable[[], float],
     ) -> None:
-        """`on_fetched`: a snapshot is complete, this node has to open its folder anew.
+        """`on_fetched`: a snapshot is complete, so this node must reopen its folder.
 
-        `on_damaged`: this node's own checkpoint cannot be read; another one is wanted.
-        `on_rotten`: bytes of a segment that another node asked for are damaged here.
-        `room_bytes`: how much a fetch may write to the disk now.
+        `on_damaged`: this node's own checkpoint cannot be read, so a new one is needed.
+        `on_rotten`: bytes of a segment that another node requested are damaged here. `room_bytes`:
+        how much a fetch may write to the disk now.
         """
         files, folder = context.files, context.folder
         stream_files, jobs = context.stream_files, context.jobs
@@ -50,12 +50,12 @@ class SnapshotExchange:
         )
 
     def pace(self, bytes_per_s: int) -> None:
-        """Fetch no faster than that from now on."""
+        """Set the rate limit of snapshot fetches."""
         self._catchup.bytes_per_s = bytes_per_s
 
     @property
     def pinned_index(self) -> int | None:
-        """Raft index of the snapshot that others fetch from here; None if nobody does."""
+        """Raft index of the snapshot that other nodes are fetching from here, or None."""
         return self._source.pinned.index if self._source.pinned is not None else None
 
     @property

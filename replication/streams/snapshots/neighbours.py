@@ -1,8 +1,8 @@
 """The choice of the node from which a snapshot's segments are fetched.
 
-Replicas' segments are equal byte for byte, so any node that has them will do. If the leader is far
-away and such a node is near, the line between the sites is spared. Of several near nodes that fetch
-at once, the one with the lowest id goes first, and the others then fetch from it.
+Replicas' segments are identical byte for byte, so any node that has them will do. If the leader is
+far away and such a node is near, fetching from it saves cross-site traffic. If several nearby nodes
+fetch at once, the one with the lowest id goes first, and the others then fetch from it.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ from ...raft.messages import Reach
 from ...runtime import clock
 
 FAR_S = 0.01
-"""Round trip from which a leader may count as far away."""
+"""Round-trip time above which a leader may count as far away."""
 NEARER = 3
-"""Factor by which a neighbour's round trip is shorter than the leader's, at least."""
+"""Minimum factor by which a neighbour's round trip must be shorter than the leader's."""
 PATIENCE_S = 60.0
-"""Time for which neighbours that fetch are waited for without any progress."""
+"""Time to wait for fetching neighbours that make no progress."""
 SHUN_S = 5.0
 """Time for which a neighbour is not asked after it has failed to deliver."""
 
 
 class Distant(NamedTuple):
-    """A peer that is heard, with the shortest round trip to it so far."""
+    """A reachable peer, with the shortest round trip to it so far."""
 
     round_trip_s: float
     reach: Reach | None

@@ -1,10 +1,10 @@
 """The snapshot source: serves the newest checkpoint and its segments to a lagging follower.
 
-The checkpoint file is kept open while somebody fetches, so that a newer one may take its name, and
-the log keeps everything after it. Segments only grow; one that was trimmed meanwhile makes the
-follower begin again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the
-follower asks again. A damaged segment that compaction has replaced is not repaired: a new
-checkpoint names what is in its place.
+The checkpoint file is kept open during a fetch, so that a newer one can replace it by name, and the
+log retains everything after it. Segments only grow; if one is trimmed meanwhile, the follower
+starts again with a newer snapshot. Damaged bytes are not sent: they are repaired, and the follower
+retries. A damaged segment that compaction has replaced is not repaired: a new checkpoint lists its
+replacement.
 """
 
 from __future__ import annotations
@@ -49,14 +49,14 @@ class Pinned:
 
 
 class Rotten(NamedTuple):
-    """The answer for bytes that are damaged."""
+    """The result of reading damaged bytes."""
 
     stream_id: int
     damage: DamagedBatch
 
 
 class Outdated(NamedTuple):
-    """The answer for a damaged segment that compaction replaced: only the checkpoint names it."""
+    """The result for a damaged segment that compaction replaced; only the checkpoint lists it."""
 
 
 SegmentBytes: TypeAlias = bytes | Rotten | Outdated | None
@@ -88,7 +88,7 @@ class SegmentSource:
             return segment.read_at(position, length) or None
 
     def _is_sound(self, path: str) -> bool:
-        """Return whether a whole segment reads well: nothing else checks a replaced one."""
+        """Return whether a whole segment is intact; nothing else verifies a replaced one."""
         store = Store.open(self._files, path, is_durable=True)
         try:
             for _ in store.scan(0, _SCAN_BYTES):
@@ -145,7 +145,7 @@ class SnapshotSource:
             self._on_damaged()
 
     def poll(self) -> None:
-        """Release the snapshot if nobody has read it for `IDLE_S`."""
+        """Release the snapshot if it has not been read for `IDLE_S`."""
         if self.pinned is not None and clock.now() - self._read_at > IDLE_S:
             self.release()
 
@@ -155,7 +155,7 @@ class SnapshotSource:
             self._jobs.run(WorkerThread.STREAMS, file.close)
 
     def serve(self, request: SnapshotRead, answer: Callable[[bytes | None], None]) -> None:
-        """Answer with the bytes, or None if the snapshot is gone; damage gets no answer."""
+        """Respond with the bytes, or None if the snapshot is gone; on damage, do not respond."""
         if request.index == NO_SNAPSHOT and request.stream_id is not None:
             job = partial(self._read_segment, request.stream_id, request)
             self._jobs.run(WorkerThread.STREAMS, job, partial(self._served, answer, False))

@@ -1,19 +1,19 @@
 """Staging: keeps the fetched parts of a snapshot, verifies them, and commits by one rename.
 
-A node that is too far behind for the log gets another node's checkpoint and the bytes of the
-streams' segments that it lacks; replicas are equal byte for byte, so what it has it keeps.
+A node that is too far behind for the log gets another node's checkpoint and the segment bytes that
+it lacks. Replicas are identical byte for byte, so it keeps what it already has.
 
     checkpoint.fetching                     the other node's checkpoint while the rest is fetched
     streams/<stream>/<base>-<start>.piece   bytes of that segment from position `start` on
     streams/<stream>/<base>-<generation>-<start>.piece        … of one that compaction made
     checkpoint.fetched                      the same checkpoint: everything verified and durable
 
-The rename to `checkpoint.fetched` decides that the next start installs it. Everything after it is
-repeated at the next start if the process dies in between: pieces go to their segments, then the
-checkpoint replaces this node's own. Only this process can still take the name back, if it turned to
-another snapshot, or back to the log, while this one was being verified. The write-ahead log ends
-before the new checkpoint, so it begins anew. Nothing is moved from one folder to another: whether
-such a move is one step after a power loss, file systems differ.
+The rename to `checkpoint.fetched` is the commit point: the next start installs the snapshot. The
+remaining steps are repeated at the next start if the process dies in between: pieces are added to
+their segments, then the checkpoint replaces this node's own. Only this process can undo the rename,
+if it switched to another snapshot, or back to the log, during verification. The write-ahead log
+ends before the new checkpoint, so it is reset. Nothing is moved between folders, because not every
+file system makes that atomic across a power loss.
 """
 
 from __future__ import annotations
@@ -70,7 +70,11 @@ class BadSnapshot(StorageError):
 
 
 class Staging:
-    """The parts fetched so far. Everything blocks and runs on the streams thread."""
+    """The fetched parts of a snapshot. Everything blocks and runs on the streams thread.
+
+    The node's own segments and checkpoint are not touched until the snapshot is installed, and
+    `commit` succeeds only once every piece is verified and durable.
+    """
 
     def __init__(self, files: FileSystem, folder: DataFolder) -> None:
         self._files = files
@@ -83,7 +87,7 @@ class Staging:
     def begin(self) -> None:
         """Make room for another node's checkpoint; pieces fetched before are kept."""
         if self._files.exists(self._fetched):
-            # Its pieces are about to become another snapshot's, or nobody's.
+            # Its pieces are about to be reused for another snapshot, or discarded.
             self._files.remove(self._fetched)
             self._files.sync_folder(self._folder.path)
         if self._files.exists(self._fetching):
@@ -111,7 +115,7 @@ class Staging:
             return min(file.size(), piece.end - piece.start)
 
     def doubtful(self) -> list[str]:
-        """Return the pieces of an earlier process: `settle` each before writing on in it."""
+        """Return the pieces left by an earlier process; call `settle` on each before appending."""
         return [path for path in _pieces(self._files, self._folder) if path not in self._sure]
 
     def settle(self, path: str, length: int) -> None:
@@ -129,10 +133,10 @@ class Staging:
         self._sure.add(path)
 
     def write_piece(self, piece: Piece, position: int, data: bytes) -> None:
-        """Write bytes of the segment at `position` (counted in the segment), durably.
+        """Durably write bytes of the segment at `position`, which is relative to the segment.
 
-        Synced as they come, not all at the end: the disk takes gigabytes in one go before it takes
-        anybody's next fsync.
+        Each write is synced at once: a single sync of gigabytes at the end would delay every other
+        fsync on the disk.
         """
         path = self._path(piece)
         self._files.make_folder(self._folder.stream_folder(piece.stream_id))
@@ -146,7 +150,7 @@ class Staging:
                 file.sync()
 
     def discard(self) -> None:
-        """Forget everything fetched."""
+        """Discard everything fetched."""
         self.begin()
         for path in _pieces(self._files, self._folder):
             self._files.remove(path)
@@ -229,10 +233,11 @@ def plan(
     held: Mapping[int, Held],
     digests: Mapping[int, bytes] | None = None,
 ) -> list[Piece]:
-    """Return the pieces to fetch so that the streams' segments are as `wanted` lists them.
+    """Return the pieces to fetch so that the streams' segments match `wanted`.
 
     Nothing is kept of a segment that only one of the two nodes has compacted. `digests` are those
-    of the streams' newest batches: pieces of another history are sound, but do not lead to them.
+    of the streams' newest batches: pieces of a divergent history have valid checksums, but do not
+    chain to them.
     """
     pieces = []
     for stream_id, state in sorted(wanted.items()):
@@ -265,7 +270,7 @@ def _joint(piece: Piece, held: Held | None) -> tuple[bytes | None, int]:
 
 
 def is_fetching(files: FileSystem, folder: DataFolder) -> bool:
-    """Return whether a fetch was interrupted, whose pieces are of use when it goes on."""
+    """Return whether there is an interrupted fetch, whose pieces can be reused."""
     return files.exists(checkpoint.path_in(folder.path) + FETCHING)
 
 
@@ -287,7 +292,7 @@ def keep_as_piece(files: FileSystem, folder: DataFolder, stream_id: int, path: s
 
 
 def finish_install(files: FileSystem, folder: DataFolder) -> None:
-    """Put a committed snapshot in place, before anything else is opened."""
+    """Install a committed snapshot; call it before anything else is opened."""
     fetched = checkpoint.path_in(folder.path) + FETCHED
     if not files.exists(fetched):
         return
