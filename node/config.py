@@ -1,4 +1,4 @@
-"""Everything that can be set about a node, in one table.
+"""All node settings, in one table.
 
 Each field of NodeConfig is a key of the TOML file, a flag (`--http-advertise`) and an environment
 variable (`CUTE_HTTP_ADVERTISE`); `config_sources.py` reads them.
@@ -35,13 +35,13 @@ class ConfigError(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """A field of `NodeConfig`, as flags, files, reloads and the reference need it."""
+    """Metadata of a `NodeConfig` field, for flags, files, reloads and the reference."""
 
     name: str
     default: Any
     """`dataclasses.MISSING` for a setting that has none."""
     parse: Callable[[Any], Any]
-    """Parser of a TOML value or a string; its ValueError says what is wanted."""
+    """Parser of a TOML value or a string; its ValueError says what was expected."""
     help: str
     takes: Takes
     metavar: str
@@ -82,7 +82,12 @@ def _setting(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeConfig:
-    """A node's settings, checked. Durations are milliseconds, sizes bytes."""
+    """A node's validated settings. Durations are in milliseconds, sizes in bytes.
+
+    Construction checks the settings against each other: the node is listed in `cluster`, the
+    timeouts are consistent, the TLS settings are complete, and an address other than loopback has
+    TLS and a root token, or `insecure`.
+    """
 
     id: str = _setting(
         MISSING,

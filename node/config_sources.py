@@ -1,7 +1,7 @@
 """Loading of a node's settings from flags, the environment and a TOML file.
 
-A flag beats the environment, which beats the file, which beats the default. An unknown name is an
-error that suggests the nearest known one.
+Flags override the environment, which overrides the file, which overrides the defaults. An unknown
+name is an error that suggests the nearest known one.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ def _complete(values: dict[str, Any]) -> NodeConfig:
 
 
 def _from_file(path: str) -> dict[str, object]:
-    import tomllib  # few starts need it, and it takes 1 % of one
+    import tomllib  # rarely needed, and importing it takes 1 % of startup time
 
     try:
         return tomllib.loads(read_plain(path).decode())
@@ -106,7 +106,7 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, object]:
             continue
         if difflib.get_close_matches(variable, known, n=1, cutoff=_TYPO):
             raise ConfigError(f"environment: {unknown('variable', variable, known)}")
-    # Files of variables that Windows has saved leave a carriage return behind each.
+    # Environment files saved on Windows leave a carriage return after each value.
     return {known[v]: text.strip("\r\n") for v, text in environment.items() if v in known}
 
 

@@ -1,6 +1,6 @@
 """One line per event on stderr, as text or as JSON.
 
-The text of an event is constant; its facts are the `extra` fields of the logging call.
+The format string of an event is constant; its facts are the `extra` fields of the logging call.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ logger = logging.getLogger(__name__)
 
 LINES_KEPT: Final = 200
 QUIET_S: Final = 10.0
-"""Least time between two lines about the same event, for events that any client can cause."""
+"""Minimum time between two lines about the same event, for events that any client can cause."""
 _RATE_LIMITED: Final = frozenset(
     {
         "refused a connection",
@@ -77,7 +77,7 @@ class LogFiles:
 class RateLimit(logging.Filter):
     """A rate limit of one line in `QUIET_S` for each event that any client can cause.
 
-    The next line that passes says in `untold` how many were dropped.
+    The next line that passes reports in `untold` how many were dropped.
     """
 
     def __init__(self) -> None:
@@ -162,13 +162,13 @@ class Line(msgspec.Struct, frozen=True):
     level: str
     """Log level: `info`, `warning`, `error`."""
     event: str
-    """Text of the event, the same for every occurrence."""
+    """Text of the event."""
     facts: dict[str, Any]
     """Details of this occurrence; sizes end in `_bytes`, durations in `_ms` or `_s`."""
 
 
 class LastLines(logging.Handler):
-    """A handler that keeps the last lines in memory, for the web page."""
+    """A handler that keeps the last lines in memory, for the web UI."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -13,13 +13,13 @@ _MEANT = {
     **dict.fromkeys(("count", "max", "size"), "limit"),
     "since": "timestamp",
 }
-"""Our names by those of other APIs, which their letters do not lead to."""
+"""Our names for other APIs' names, where spelling similarity would not find them."""
 _ALIKE = 0.6
-"""Likeness that one wrong letter in four leaves."""
+"""Similarity of two names that differ in one letter out of four."""
 
 
 def nearest(name: str, known: Iterable[str]) -> str | None:
-    """Return the known name most like `name`, however unlike; None if nothing is known."""
+    """Return the most similar known name, however dissimilar; None if `known` is empty."""
     return _nearest(name[:100], tuple(sorted(known)))
 
 

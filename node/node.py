@@ -1,8 +1,9 @@
 """A node's life cycle: listen, recover, serve, drain, stop.
 
-The server starts first, so that `/livez` answers during recovery. A stop refuses new requests, lets
-those under way finish, hands leadership over and flushes. A failed replica ends the process at
-once: after a failed write or fsync the disk's contents are unknown, so the node must not answer.
+The server starts first, so that `/livez` responds during recovery. A stop refuses new requests,
+lets in-flight ones finish, transfers leadership and flushes. A failed replica ends the process
+immediately: after a failed write or fsync the disk's contents are unknown, so the node must not
+serve requests.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ EXIT_REPLICA_FAILED: Final = 70
 _MAC_FILES_MAX: Final = 10_240
 """Largest limit of open files that macOS accepts (OPEN_MAX), even if it reports no hard limit."""
 STOP_TIMEOUT_S: Final = 60.0
-"""Longest wait for the last checkpoint. Giving up is safe: the write-ahead log has everything."""
+"""Maximum wait for the last checkpoint. Giving up is safe: the write-ahead log has everything."""
 
 
 async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
@@ -60,7 +61,7 @@ async def run_node(config: NodeConfig, read: Callable[[], NodeConfig]) -> int:
         return EXIT_DONE
     config = context.config
     try:
-        server = await Server.start(context)  # before recovery, so that /livez answers
+        server = await Server.start(context)  # before recovery, so that /livez responds
     except OSError as error:
         logger.error(
             "cannot listen for clients", extra={"http": config.http_url, "error": str(error)}
@@ -198,7 +199,7 @@ def _on_signals(stop: asyncio.Event, changed: asyncio.Event) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, stop.set)
     loop.add_signal_handler(signal.SIGHUP, changed.set)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `cute node` holds it back
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # `cute node` blocks it
 
 
 def _replica_failed(failed: asyncio.Future[BaseException]) -> None:
@@ -209,6 +210,6 @@ def _replica_failed(failed: asyncio.Future[BaseException]) -> None:
 
 
 def _exit(status: int) -> NoReturn:
-    """End the process without waiting for its threads: one may hang in the disk."""
+    """End the process without waiting for its threads: one may be stuck in disk I/O."""
     logging.shutdown()
     os._exit(status)

@@ -1,4 +1,4 @@
-"""Files that hold a secret, as a line of text, or two while one replaces the other."""
+"""Files that hold a secret: one line of text, or two during rotation."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def read_secrets(path: str) -> list[str]:
             " during token rotation"
         )
     if any(map(_WRAPPED.fullmatch, lines)):
-        # Nodes and clients of earlier releases take them, too: where both have them all is well.
+        # Earlier releases accept them too, and it works if node and client both have them.
         logger.warning("quotes or a name= prefix in %s are treated as part of the token", path)
     return [line.decode() for line in lines]
 

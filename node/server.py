@@ -28,7 +28,7 @@ from .requests.admission.slot import ConnectionSlot
 from .requests.problems import invalid
 
 _RECEIVED_BYTES_MAX = 64 * KiB
-"""Size of one read. asyncio allocates 256 KiB however little comes, which fragments the heap."""
+"""Size of one read. asyncio otherwise allocates 256 KiB per read, which fragments the heap."""
 _TOKEN_CHECK_S = 0.4
 """Interval of the check for revoked and expired tokens."""
 
@@ -79,7 +79,7 @@ class Server:
         self._listening = await listen(accept, host, port)
 
     async def drain(self, timeout_s: float) -> bool:
-        """Refuse new requests and wait for those under way; False if the time was not enough."""
+        """Refuse new requests and wait for in-flight ones; return False on timeout."""
         self._context.stop_intake()
         self.feeds.stop()
         try:

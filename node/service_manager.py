@@ -31,7 +31,7 @@ class ServiceManager:
                 there.sendto("\n".join(lines).encode(), address)
 
     async def report(self, condition: Callable[[], str]) -> None:
-        """Feed the watchdog and send `condition` as the status, for ever.
+        """Feed the watchdog and send `condition` as the status, forever.
 
         Returns at once without NOTIFY_SOCKET.
         """

@@ -1,4 +1,4 @@
-"""Parsers of settings' values from TOML, flags and variables. A ValueError says what is wanted."""
+"""Parsers of setting values from TOML, flags and variables. They raise ValueError."""
 
 from __future__ import annotations
 

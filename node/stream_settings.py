@@ -1,7 +1,7 @@
 """The settings of a stream: names, defaults, ranges.
 
-Kafka's names where Kafka has the concept. A setting that is not built yet is known, but only its
-default is accepted: a stream never claims to do what it does not.
+Settings use Kafka's names where Kafka has the concept. An unimplemented setting is known, but only
+its default is accepted: a stream never claims behaviour that it lacks.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ Given: TypeAlias = int | float | str | bool
 KAFKA_CODECS: Final[Mapping[str, str]] = {"gzip": "zstd", "snappy": "lz4", "uncompressed": "none"}
 """Kafka's other values of `compression.type`, each with the nearest codec of native batches."""
 RECORDS_MAX: Final = 10_000
-"""Limit of the records in one append."""
+"""Limit on the records in one append."""
 
 
 class StreamConfigError(ValueError):

@@ -1,7 +1,7 @@
-"""One append that came as a frame, up to its answer.
+"""One append over the framed protocol, from its frame to its response.
 
-An append needs no task and no timer beside the replica's, unless its records are checked on another
-thread, or its conditions cannot be judged at once.
+An append needs no task and no timer other than the replica's, unless its records are checked on
+another thread, or its conditions cannot be evaluated immediately.
 """
 
 from __future__ import annotations
@@ -37,7 +37,11 @@ _head_decoder: Final = msgspec.msgpack.Decoder(AppendHead)
 
 
 class AppendCall:
-    """One append. `answer` is called once, with the frame to send, maybe before `begin` returns."""
+    """One framed append, which holds its share of the body budget until it ends.
+
+    `answer` is called exactly once, with the frame to send, possibly before `begin` returns. The
+    budget is released and the request is counted in the metrics just before that.
+    """
 
     __slots__ = ("_answer", "_began", "_caller", "_context", "_frame", "_taken", "_task")
 
@@ -57,7 +61,7 @@ class AppendCall:
         self._task: asyncio.Task[None] | None = None
 
     def begin(self, after: asyncio.Task[None] | None) -> asyncio.Task[None] | None:
-        """Check the append and queue it behind `after`, the task of an earlier one not yet queued.
+        """Check the append and queue it after `after`, the task of an earlier, unqueued one.
 
         Returns the task that ends when this append is queued; None if it is queued already, or
         refused.
@@ -104,7 +108,7 @@ class AppendCall:
     async def _queue(
         self, append: Append | Sent, timeout_s: float, after: asyncio.Task[None] | None
     ) -> None:
-        """Queue in arrival order: a batch that overtakes its producer's last is refused."""
+        """Queue in arrival order: a batch that overtakes its predecessor would be refused."""
         try:
             if isinstance(append, Sent):
                 append = await append_of(self._context, append)
@@ -118,7 +122,7 @@ class AppendCall:
     def _judged(
         self, append: Append | Sent, timeout_s: float, outcome: Receipt | ReplicationError | None
     ) -> None:
-        """Answer an append with conditions; without an outcome, go on in a task."""
+        """Respond to a conditional append; if there is no outcome yet, continue in a task."""
         if outcome is not None:
             self._settled(outcome)
             return

@@ -1,11 +1,11 @@
-"""Frames as bytes: appends and subscribers without HTTP, on the same port. No I/O.
+"""Wire format of the framed protocol: appends and subscriptions on the HTTP port. No I/O.
 
-A client that speaks frames begins with eight bytes that can begin no HTTP request; frames in both
-directions follow. Numbers are little-endian.
+A client starts with eight bytes that cannot start an HTTP request; frames in both directions
+follow. Numbers are little-endian.
 
     preamble  "CUTE" 00 00 01 0a          01: the version
     frame     size        u32             bytes that follow this field
-              request_id  u32             chosen by the client; its answer carries it, in any order
+              request_id  u32             chosen by the client; echoed by its response, in any order
               kind        u8
               payload
 
@@ -18,23 +18,23 @@ directions follow. Numbers are little-endian.
                            closes
     5     client  FOLLOW   msgpack `FollowHead`
     6     node    PAGE     head_size u16 │ head: msgpack `PageHead` │ stored batches, as they are in
-                           an answer to `Accept: application/vnd.cute.batch`
-    7     client  CREDIT   u32: so many bytes of pages more
+                           a response to `Accept: application/vnd.cute.batch`
+    7     client  CREDIT   u32: additional bytes of pages
     8     client  UNFOLLOW nothing
     9     client  TOKEN    the token, as text: the first frame, where HELLO has `needs_token`
 
-A FOLLOW is answered with pages until a PROBLEM or an UNFOLLOW under its request_id ends it: one at
-once, then as records are committed, and an empty one every `beat_ms` while there are none. The node
-sends while there is credit, so one page may pass it. Trimmed records end it with `offset_trimmed`.
-CREDIT and UNFOLLOW for what has ended meanwhile are ignored.
+A FOLLOW gets pages until a PROBLEM or an UNFOLLOW with its request_id ends it: one immediately,
+then as records are committed, and an empty one every `beat_ms` while there are none. The node sends
+while any credit is left, so one page may exceed it. Trimmed records end it with `offset_trimmed`.
+CREDIT and UNFOLLOW for a FOLLOW that has ended are ignored.
 
-A node that needs a token tells nothing before it has a good one: its first HELLO names no leader
-and no cluster, and a second one answers the TOKEN. Anything else in the place of that ends the
-connection with a PROBLEM.
+A node that requires a token reveals nothing until it has a valid one: its first HELLO names no
+leader and no cluster, and a second HELLO responds to the TOKEN. Any other frame in place of the
+TOKEN ends the connection with a PROBLEM.
 
-A node refuses kinds, versions and members of a head that it does not know; a client ignores
-members of answers that it does not know. A node answers appends if it leads, else with the problem
-`no_leader` and with `leader` and `leader_http` in it, as far as it knows.
+A node refuses unknown kinds, versions and head fields; a client ignores unknown fields in
+responses. Only the leader accepts appends. Other nodes respond with the problem `no_leader`,
+including `leader` and `leader_http` if they know them.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ TOKEN: Final = 9
 
 CREDIT_MAX: Final = 16 * MiB
 BEAT_S: Final = 0.75
-"""Longest time without a page; an empty one is sent then."""
+"""Maximum time without a page; an empty one is sent then."""
 
 FRAME: Final = struct.Struct("<IIB")
 """A frame's header: size, request id, kind."""
@@ -84,11 +84,11 @@ class Hello(msgspec.Struct, frozen=True, omit_defaults=True):
     leader: str | None
     """Id of the leader, as far as this node knows."""
     frame_bytes_max: int
-    """Limit of a frame's size; a larger frame closes the connection."""
+    """Limit on a frame's size; a larger frame closes the connection."""
     requests_max: int
-    """Limit of requests under way; at the limit the node stops reading."""
+    """Limit on requests in flight; at the limit the node stops reading."""
     cluster: str | None
-    """Id of the cluster; None if the node has not heard of it yet. Nodes that omit this field also
+    """Id of the cluster; None if the node does not know it yet. Nodes that omit this field also
     refuse a FOLLOW with a `stream_id`."""
     needs_token: bool = False
     beat_ms: int = 0
@@ -114,7 +114,7 @@ class FollowHead(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     after: Count | UnsetType = UNSET
     """A Raft index that the node has to apply before it begins."""
     stream_id: str | None = None
-    """Id of the stream meant; the FOLLOW is refused if the name belongs to another."""
+    """Expected stream id; the FOLLOW is refused if the name belongs to another stream."""
 
 
 class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -132,11 +132,11 @@ class PageHead(msgspec.Struct, frozen=True, omit_defaults=True):
     id: str
     """The stream's id."""
     partitions: int = 1
-    """The stream's number of partitions; the page is of one of them."""
+    """The stream's number of partitions; the page comes from one of them."""
 
 
 class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A receipt, and the facts that an HTTP answer has in its `Cute-…` headers."""
+    """A receipt, and the facts that an HTTP response has in its `Cute-…` headers."""
 
     receipt: Receipt
     node: str
@@ -148,7 +148,7 @@ class ReceiptAnswer(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class ProblemAnswer(msgspec.Struct, frozen=True):
     problem: dict[str, Any]
-    """The problem as in the body of an HTTP answer (RFC 9457)."""
+    """The problem as in the body of an HTTP response (RFC 9457)."""
     retry_after_s: int | None
     node: str
     leader: str | None
@@ -163,7 +163,7 @@ class Frame(NamedTuple):
 
 
 class MalformedFrame(ValueError):
-    """The bytes are no frame, so the start of the next frame is unknown too."""
+    """The bytes are not a valid frame, so the start of the next frame is unknown too."""
 
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -228,7 +228,7 @@ class FrameReader:
             self._more_bytes += len(data)
 
     def next(self) -> Frame | None:
-        """Return the next frame, None until it is whole. Raises MalformedFrame."""
+        """Return the next frame, or None until it is complete. Raises MalformedFrame."""
         if len(self._buffer) - self._at < FRAME.size:
             if not self._more:
                 return None
@@ -258,7 +258,7 @@ class FrameReader:
     def skip(self) -> int | None:
         """Discard the incomplete frame, and its rest as it arrives; return its request id.
 
-        Returns None, and discards nothing, if not even its header is here.
+        Returns None, and discards nothing, if its header has not arrived yet.
         """
         if self.held_bytes < FRAME.size:
             return None

@@ -1,9 +1,9 @@
-"""One connection that speaks frames (`codec.py`); `node/DESIGN.md` has the reasons.
+"""One connection of the framed protocol (`codec.py`); `node/DESIGN.md` has the rationale.
 
-A client can make the node hold only so much. Requests under way are bounded by REQUESTS_MAX, at
-which the node stops reading. Their bytes count against the node's budget for bodies, and a frame
-without room is skipped. A frame is as large as an HTTP body at most. If the client does not read
-its answers, the node stops reading, and later closes the connection.
+The memory that a client can make the node hold is bounded. At REQUESTS_MAX in-flight requests the
+node stops reading. Their bytes count against the node's body budget, and a frame that does not fit
+is skipped. A frame is no larger than an HTTP body. If the client does not read its responses, the
+node stops reading, and later closes the connection.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from .feeds import ROUTE as FOLLOW_ROUTE
 from .feeds import Feeds, Subscriber
 
 REQUESTS_MAX: Final = 1024
-"""Limit of requests under way on one connection."""
+"""Limit on requests in flight on one connection."""
 FRAMES_PER_TURN: Final = 100
 FRAME_US: Final = 25
 _FRAME_BYTES: Final = 128
@@ -42,7 +42,12 @@ _follow_decoder: Final = msgspec.msgpack.Decoder(FollowHead)
 
 
 class FramedConnection(BinaryConnection):
-    """A connection that began with the preamble, which it receives again."""
+    """A connection of the framed protocol; it receives all bytes, including the preamble.
+
+    Owns the frame reader, the in-flight appends, the subscribers and the unsent responses. Appends
+    are queued in arrival order, and an incomplete frame holds body budget until it is complete or
+    the connection is lost.
+    """
 
     def __init__(self, context: Context, feeds: Feeds, slot: ConnectionSlot) -> None:
         super().__init__(context, slot)
@@ -63,7 +68,7 @@ class FramedConnection(BinaryConnection):
         """The task that waits for this client's turn."""
         self._is_flush_due = False
         self._fenced_by = context.fenced_by
-        """The node's fence when the connection was made."""
+        """The node's `fenced_by` when the connection was opened."""
 
     def connection_lost(self, exc: BaseException | None) -> None:
         super().connection_lost(exc)
@@ -86,7 +91,7 @@ class FramedConnection(BinaryConnection):
             self._work()
 
     def _greeted(self, data: bytes) -> bytes:
-        """Consume the preamble, greet once it is complete, and return the bytes behind it."""
+        """Consume the preamble, send HELLO once it is complete, and return the remaining bytes."""
         size = len(frames.PREAMBLE)
         rest = data[size - len(self._preamble) :]
         self._preamble += data[: size - len(self._preamble)]
@@ -130,7 +135,7 @@ class FramedConnection(BinaryConnection):
                 self._greet()
 
     def _work(self, *, has_turn: bool = False) -> None:
-        """Start the frames that have arrived, as far as there is room."""
+        """Start handling the frames that have arrived, within the limits."""
         self._context.bodies.give_back(self._partial_taken)
         self._partial_taken = 0
         try:
@@ -165,7 +170,7 @@ class FramedConnection(BinaryConnection):
             turns.spend(FRAME_US * count)
 
     def _await_turn(self) -> None:
-        """Stop reading until it is this client's turn, then go on with the buffered frames."""
+        """Stop reading until it is this client's turn, then continue with the buffered frames."""
         if self._turn_wait is None:
             self._turn_wait = asyncio.get_running_loop().create_task(self._go_on())
 
@@ -242,7 +247,7 @@ class FramedConnection(BinaryConnection):
     # ---- sending
 
     def _answer(self, answer: bytes) -> None:
-        """Send the answer of an `AppendCall`."""
+        """Send the response of an `AppendCall`."""
         self._under_way -= 1
         if self._is_closing:
             return
@@ -275,8 +280,7 @@ class FramedConnection(BinaryConnection):
         return self._is_write_paused
 
     def _flush_soon(self) -> None:
-        """Schedule one flush: appends end many at a time, and a write costs the same for one or
-        all."""
+        """Schedule one flush: appends finish in groups, and one write serves them all."""
         if not self._is_flush_due:
             self._is_flush_due = True
             asyncio.get_running_loop().call_soon(self._flush_and_work)
@@ -294,7 +298,7 @@ class FramedConnection(BinaryConnection):
         if answers:
             self._transport.write(answers[0] if len(answers) == 1 else b"".join(answers))
         if self._context.fenced_by != self._fenced_by and not self._under_way:
-            # Answers here count for the cluster in the HELLO, and would keep the client with it.
+            # Responses imply the cluster in the HELLO, and would keep the client attached to it.
             self._is_closing = True
             self._transport.close()
 
@@ -312,7 +316,7 @@ class FramedConnection(BinaryConnection):
         return self._under_way > 0 or bool(self._subscribers)
 
     def _partial_progress(self) -> int:
-        # More bytes of the same frame are no progress: all of it has to come within one interval.
+        # More bytes of the same frame are not progress: it must arrive within one interval.
         return min(self._reader.held_bytes, 1)
 
 

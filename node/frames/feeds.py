@@ -1,13 +1,14 @@
-"""Subscribers: clients to whom stored batches are pushed as they are committed.
+"""Subscribers: clients to which stored batches are pushed as they are committed.
 
     FOLLOW ──> catching up, a task of its own ──> live, fed with all others of its stream
                     ^        until the high watermark         │
                     └──────── no credit, or congested ────────┘
 
-A stream's feed is one task, however many subscribe: it waits once, reads once, and the same bytes
-go to all. The more there are, the longer it pauses between rounds. A subscriber without credit, or
-with a full write buffer, leaves the feed and reads for itself until it has caught up. So do all
-at a very large batch: each copy of it counts against the response budget until it is sent.
+A stream's feed is one task, regardless of the number of subscribers: it waits once, reads once, and
+sends the same bytes to all. The more there are, the longer it pauses between rounds. A subscriber
+without credit, or with a full write buffer, leaves the feed and reads on its own until it has
+caught up. All subscribers do so for a very large batch: each copy of it counts against the response
+budget until it is sent.
 """
 
 from __future__ import annotations
@@ -113,13 +114,17 @@ class Feeds:
                 subscriber.fail(end)
 
     def stop(self) -> None:
-        """End all subscribers with `shutting_down`, so that they go on at another node."""
+        """End all subscribers with `shutting_down`, so that they resume on another node."""
         for subscriber in list(self._subscribers):
             subscriber.fail(Problem("shutting_down", "this node is stopping; try another node"))
 
 
 class Subscriber:
-    """One FOLLOW of a connection, until it fails or ends."""
+    """One FOLLOW of a connection, until it fails or ends.
+
+    Owns the next offset to send and the client's credit. It either catches up in its own task or is
+    served by the stream's feed, never both, so records are sent in offset order.
+    """
 
     def __init__(
         self, feeds: Feeds, outlet: Outlet, request_id: int, head: FollowHead, caller: Caller
@@ -161,7 +166,7 @@ class Subscriber:
         self._outlet.push(frames.raw_frame(frames.PAGE, self._request_id, payload))
 
     def fall_behind(self) -> None:
-        """Leave the feed, and read alone once there is room."""
+        """Leave the feed, and read independently once the client can take more."""
         self._task = asyncio.get_running_loop().create_task(self._guarded_catching_up())
 
     def fail(self, error: Exception) -> None:
@@ -178,7 +183,7 @@ class Subscriber:
         self.end()
 
     def end(self) -> None:
-        """End the subscription without a word to the client."""
+        """End the subscription without notifying the client."""
         self._is_over = True
         self._feeds.leave(self)
         if self._task is not asyncio.current_task():
@@ -206,7 +211,7 @@ class Subscriber:
             self.fail(error)
 
     async def _greet(self) -> None:
-        """Send the first page, which may be empty: it tells where the read begins."""
+        """Send the first page, which may be empty: it reports where the read starts."""
         page = await self._read()
         self._feeds.context.traffic.count_answer(ROUTE, 200)
         await self._send_page(page)
@@ -226,7 +231,7 @@ class Subscriber:
                 self._feeds.context.answers.give_back(page.held_bytes)
                 if page.next_offset >= page.result.high_watermark and self._feeds.join(self):
                     return
-            del page  # not to hold it while there is no room
+            del page  # do not hold it while waiting for room
             await asyncio.sleep(0)
 
     async def _read(self) -> Page:
@@ -249,7 +254,7 @@ class Subscriber:
                 await asyncio.sleep(_BUSY_S)
 
     async def _send_page(self, page: Page) -> None:
-        """Send a page and give back its budget; a large one keeps it until the client has it."""
+        """Send a page and release its budget; a large page holds it until it is delivered."""
         context = self._feeds.context
         try:
             self.send(page_payload(context, self.stream.name, page, page.start), page.next_offset)
@@ -308,7 +313,7 @@ class _Feed:
             as_batches=True,
         )
         context.answers.give_back(page.held_bytes)
-        self._offset = page.next_offset  # first: nobody who lacks the page may join meanwhile
+        self._offset = page.next_offset  # first, so that no one joins without this page
         await self._send(page)
         # Many subscribers get several records a page, so work is not subscribers times records.
         pause_s = min(PAUSE_S_MAX, PAUSE_S_EACH * len(self._subscribers))

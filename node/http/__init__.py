@@ -1,1 +1,1 @@
-"""HTTP: routes, bodies, answers, forwarding to the leader."""
+"""HTTP: routes, bodies, responses, forwarding to the leader."""

@@ -1,4 +1,4 @@
-"""HTTP answers: their encoding, the headers that all carry, and their delivery."""
+"""HTTP responses: encoding, common headers, and delivery."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .request import Request
 
 PROBLEM: Final = "application/problem+json"
 WRITE_TIMEOUT_S: Final = 60.0
-"""Longest wait for a client to receive a write; then its connection is aborted."""
+"""Maximum wait for a client to receive a write; then its connection is aborted."""
 _WHOLE_BYTES_MAX: Final = 4 * MiB
 """Largest body that is written in one piece."""
 _SLICE_BYTES: Final = 1 * MiB
@@ -41,7 +41,7 @@ def answer(request: Request, body: object, status: int = 200) -> web.Response:
 
 
 def encoded(request: Request, part: object) -> msgspec.Raw:
-    """Encode one part of a later answer, in the format that the client prefers."""
+    """Encode one part of a later response, in the format that the client prefers."""
     return msgspec.Raw((_to_msgpack if prefers_msgpack(request) else _to_json)(part))
 
 
@@ -63,11 +63,11 @@ def problem_response(problem: Problem, request_id: str) -> web.Response:
 def stamp(
     context: Context, response: web.StreamResponse, request_id: str, *, is_known: bool
 ) -> None:
-    """Add the headers that say which node answered and how far it is.
+    """Add the headers that identify the responding node and its progress.
 
-    Those of a forwarded answer stay. An unauthenticated client learns only the node's id, and of
-    a fenced node, which cannot check tokens, the cluster to go to. Further headers forbid framing,
-    type sniffing and caching: a cached answer would be stale.
+    A forwarded response keeps its own. An unauthenticated client learns only the node's id and,
+    from a fenced node (which cannot check tokens), the cluster to use instead. Further headers
+    forbid framing, type sniffing and caching: a cached response would be stale.
     """
     headers = response.headers
     headers.setdefault("Cache-Control", "no-store")
@@ -86,7 +86,8 @@ def stamp(
 
 
 def add_headers(request: Request, response: web.StreamResponse) -> None:
-    """Add the headers that all answers carry, and charge the quota. Called once, before sending."""
+    """Add the headers that all responses carry, and charge the quota. Called once, before
+    sending."""
     caller, context, stream = request.caller, request.context, request.names.get("stream")
     if isinstance(response, web.Response) and isinstance(response.body, bytes):
         caller.charge(len(response.body))
@@ -100,7 +101,7 @@ def add_headers(request: Request, response: web.StreamResponse) -> None:
 
 @asynccontextmanager
 async def delivering(request: Request) -> AsyncIterator[None]:
-    """Bound the time of the writes inside; on timeout abort and raise ConnectionResetError."""
+    """Limit the time of the enclosed writes; on timeout abort and raise ConnectionResetError."""
     slot = request.slot
     slot.rest()
     try:
@@ -114,14 +115,14 @@ async def delivering(request: Request) -> AsyncIterator[None]:
 
 
 async def begin(request: Request, response: web.StreamResponse) -> None:
-    """Send the headers of a streamed answer. Raises as `delivering` does."""
+    """Send the headers of a streamed response. Raises as `delivering` does."""
     add_headers(request, response)
     async with delivering(request):
         await response.prepare(request)
 
 
 async def deliver(request: Request, response: web.Response) -> None:
-    """Send a whole answer, then free its body. Raises as `delivering` does.
+    """Send a whole response, then free its body. Raises as `delivering` does.
 
     aiohttp keeps a response until the connection's next one, which is too long for a large body.
     """
@@ -146,7 +147,7 @@ async def write_in_slices(response: web.StreamResponse, data: bytes) -> None:
 async def deliver_records(
     request: Request, body: object, held_bytes: int, *, size: int = 0, may_refuse: bool = True
 ) -> web.Response:
-    """Encode and send a body whose records hold `held_bytes` of the answer budget.
+    """Encode and send a body whose records hold `held_bytes` of the response budget.
 
     `size` is the size of the records, if that may be more than they hold.
     JSON escaping can make the response six times as large as the records, so the difference is
@@ -156,7 +157,7 @@ async def deliver_records(
     encode = partial(_to_msgpack if prefers_msgpack(request) else _to_json, body)
     weight = max(size, held_bytes) // _ENCODED_PER_WEIGHT
     data = await context.live_replica().reads.decoder.run(weight, encode)
-    # A page counts as the smallest budget at most, or the largest record could never be read.
+    # Cap a page at the smallest budget, or the largest record could never be read.
     more = max(0, min(len(data), BATCH_BYTES_MAX) - held_bytes)
     try:
         if more:

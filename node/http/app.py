@@ -34,11 +34,11 @@ logger = logging.getLogger(__name__)
 _PROBES: Final = ("/livez", "/readyz", "/metrics")
 """Paths that are answered even while the node stops."""
 _CLOSE_S: Final = 1.0
-"""Time that requests under way get when the server closes."""
+"""Grace period for in-flight requests when the server closes."""
 
 
 class App:
-    """The HTTP server of a node. Must be made on the event loop."""
+    """The HTTP server of a node. Must be created on the event loop."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
@@ -68,7 +68,7 @@ class App:
         return request
 
     async def _answer(self, request: Request) -> web.StreamResponse:
-        """Answer a request, also if it fails; measure it, and give back its share of the budget."""
+        """Respond to a request, even if it fails; record metrics and release its budget."""
         context, slot = self._context, request.slot
         began = time.perf_counter()
         status: int | None = None
@@ -123,7 +123,7 @@ def _by_address() -> Mapping[re.Pattern[str], Mapping[str, Route]]:
     """Return all routes by path pattern and method."""
     found: dict[re.Pattern[str], dict[str, Route]] = defaultdict(dict)
     for route in (*ROUTES, *PAGES):
-        # The files of the page lie in folders.
+        # The web UI's files are in subfolders.
         path = route.path.replace("{file}", "(?P<file>.+)")
         found[re.compile(re.sub(r"{(\w+)}", r"(?P<\1>[^/]+)", path))][route.method] = route
     return found
@@ -138,13 +138,13 @@ def _at(path: str) -> tuple[Mapping[str, Route], Mapping[str, str]]:
     for pattern, routes in _ROUTES.items():
         if found := pattern.fullmatch(path):
             names = found.groupdict().items()
-            # These two are left as they came, so that a name may have a slash.
+            # These two stay undecoded, so that a name may contain a slash.
             return routes, {k: v.replace("%2F", "/").replace("%25", "%") for k, v in names}
     return {}, {}
 
 
 def _nothing_here(request: Request, routes: Mapping[str, Route]) -> Problem:
-    """Return the problem for a path or a method that no route takes."""
+    """Return the problem for a path or a method that matches no route."""
     if not routes:
         return Problem("not_found", f"no such path: {request.path[:200]}")
     allowed = ", ".join(sorted(routes))

@@ -1,4 +1,4 @@
-"""Auditing of administrative acts over HTTP, refused ones included; `audit.py` records them."""
+"""Auditing of administrative HTTP requests, including refused ones; see `audit.py`."""
 
 from __future__ import annotations
 
@@ -31,9 +31,9 @@ async def audited(
     *,
     noted_first: bool,
 ) -> web.StreamResponse:
-    """Answer with `handle`, and record the outcome in `_audit`.
+    """Respond with `handle`, and record the outcome in `_audit`.
 
-    An answer whose status is not in `acts` changed nothing, and is not recorded.
+    A response whose status is not in `acts` changed nothing, and is not recorded.
     """
     if request.context.access.is_open:
         return await handle()
@@ -42,7 +42,7 @@ async def audited(
     try:
         response = await handle()
     except (NotLeader, NoLeader):
-        raise  # another node does it, and notes it
+        raise  # another node handles and records it
     except Exception as error:
         await _note(request, body, problem_of(error, writes=True).code, has_begun=noted_first)
         raise
@@ -82,7 +82,7 @@ async def _note_copy(request: Request, _query: WriteQuery) -> web.StreamResponse
 
 
 async def refused(request: Request, problem: Problem) -> web.StreamResponse:
-    """Refuse an act for lack of rights.
+    """Refuse an administrative request for lack of permission.
 
     Only the leader can record that, so a follower forwards such a request, at a limited rate.
     """

@@ -1,10 +1,10 @@
 """Request bodies: read within limits, then decoded from JSON or msgpack into a msgspec struct.
 
-- A body counts against the node's budget byte by byte as it arrives, until its request is answered.
+- A body counts against the node's budget byte by byte as it arrives, until the response is sent.
 - A `Content-Encoding` is refused: 8 KB can unpack to 256 MB.
-- Decoding takes memory by a body's size: nothing is decoded without a type but small bodies that
-  were refused, to say what came. An empty list takes 70 bytes of memory for each byte sent.
-- Strict: unknown fields, values of another type, `NaN`, two values under one name are refused.
+- Decoding memory is bounded by a body's size: only small refused bodies are decoded without a
+  type, to quote the bad value. An empty list takes 70 bytes of memory for each byte sent.
+- Strict: unknown fields, values of another type, `NaN`, and duplicate keys are refused.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ JSON: Final = "application/json"
 MSGPACK: Final = "application/msgpack"
 BATCHES: Final = "application/vnd.cute.batch"
 BODY_TIMEOUT_S: Final = 30.0
-"""Longest wait for a body to arrive."""
+"""Maximum wait for a body to arrive."""
 _FORM: Final = "application/x-www-form-urlencoded"
 SHOWN_BYTES_MAX: Final = 64 * 1024
 """Largest refused body whose values are quoted in the problem."""
@@ -58,7 +58,7 @@ async def read_body(request: Request) -> bytes:
     """Return the whole body; a second call returns the same bytes.
 
     Raises Problem: `invalid_request`, `batch_too_large`, `throttled`; `unauthenticated` if the
-    token has ended meanwhile.
+    token has expired or was revoked meanwhile.
     """
     if request.body is None:
         context, size = request.context, request.content_length or 0
@@ -69,7 +69,7 @@ async def read_body(request: Request) -> bytes:
             limit = context.body_bytes_max
         _check_headers(request, size, limit)
         try:
-            # A small body came with the head, and needs no timer.
+            # A small body arrived with the headers, and needs no timer.
             is_here = request.content.is_eof()
             request.body = await (_read(request) if is_here else _wait_for_rest(request))
         except (HttpProcessingError, web.RequestPayloadError) as error:
@@ -106,7 +106,7 @@ async def _wait_for_rest(request: Request) -> bytes:
     except TimeoutError as error:
         raise invalid("body", f"did not arrive within {BODY_TIMEOUT_S:.0f} s") from error
     request.slot.heard()
-    request.context.access.check_good(request.caller)  # the token may have ended meanwhile
+    request.context.access.check_good(request.caller)  # it may have expired or been revoked
     return body
 
 
@@ -149,7 +149,7 @@ def body_type(request: Request) -> str:
 async def read_form(request: Request, form: Form[T]) -> T | bytes:
     """Read and decode a body; a stored batch stays bytes.
 
-    A body of no bytes is one without fields, where none is needed.
+    An empty body counts as an object without fields, if no field is required.
     """
     raw = await read_body(request)
     if form.takes_batches and request.content_type == BATCHES:
@@ -196,7 +196,7 @@ def _decode(raw: bytes, wanted: type[_Type], is_json: bool) -> _Type:
 
 
 def _untyped(raw: bytes, is_json: bool) -> Any:
-    """Decode without a type, to show what came; NOTHING if even that fails."""
+    """Decode without a type, to show what was received; NOTHING if even that fails."""
     if len(raw) > SHOWN_BYTES_MAX:
         return NOTHING
     try:
@@ -206,17 +206,17 @@ def _untyped(raw: bytes, is_json: bool) -> Any:
 
 
 def _refuse_duplicates(raw: bytes, value: msgspec.Struct, is_json: bool) -> None:
-    """Refuse two values under one name: parsers disagree on which one counts.
+    """Refuse duplicate keys: parsers disagree on which value counts.
 
-    msgspec keeps the last and says nothing. So compare with `value` encoded again, which has each
-    name once: a name more is two quotes more in JSON, and some bytes more in msgpack. Only if there
-    are more, or a quote is written in another way, a slow parser looks for the name. A field that
-    was left out must be left out again (UNSET, `omit_defaults`), or it would outweigh another.
+    msgspec silently keeps the last. So compare the input with `value` re-encoded, which has each
+    key once: an extra key means two more quotes in JSON, and more bytes in msgpack. Only if there
+    are more, or a quote is escaped differently, does a slow parser look for the key. An omitted
+    field must stay omitted when re-encoded (UNSET, `omit_defaults`), or it would mask a duplicate.
     """
     again = msgspec.json.encode(value) if is_json else msgspec.msgpack.encode(value)
     if not is_json:
         if len(again) != len(raw):
-            # Arrays become tuples: one may be the name of a value.
+            # Arrays become tuples, since one may be a map key.
             msgpack.unpackb(
                 raw, object_pairs_hook=_unique, strict_map_key=False, raw=True, use_list=False
             )

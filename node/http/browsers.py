@@ -1,6 +1,6 @@
-"""Checks on requests from browsers: only the cluster's own pages may ask a node.
+"""Checks on requests from browsers: only the cluster's own pages may call a node.
 
-A browser runs anybody's pages inside its user's network, where a node may answer whoever reaches
+A browser runs untrusted pages inside its user's network, where a node may serve anyone who reaches
 it. Two headers that no page can remove identify such requests.
 
 `Host` has the name in the page's own address. Its owner can point that name at this node once the
@@ -10,7 +10,7 @@ an IP address or a name from the settings; programs may use any name.
 `Sec-Fetch-Site` says whether the page has the same origin. Browsers that lack it, and all browsers
 on a remote connection without TLS, send `Origin` with every request that may write.
 
-A node's own page may ask the cluster's other nodes too, so that it survives the loss of its node.
+A node's own page may call the cluster's other nodes too, so that it survives the loss of its node.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ def is_preflight(request: Request) -> bool:
 
 
 def allow_origin(request: Request, response: web.StreamResponse) -> None:
-    """Add the CORS headers that let the page of another node read the answer."""
+    """Add the CORS headers that let the page of another node read the response."""
     if request.allowed_origin is not None:
         response.headers["Access-Control-Allow-Origin"] = request.allowed_origin
         response.headers["Access-Control-Expose-Headers"] = _MAY_READ
@@ -126,7 +126,7 @@ def _plain(origin: str) -> str:
 
 
 def _is_link(request: Request) -> bool:
-    """Return whether the user follows a link here; the linking page never sees the answer."""
+    """Return whether the user follows a link here; the linking page never sees the response."""
     return request.method == "GET" and request.headers.get("Sec-Fetch-Dest") == "document"
 
 

@@ -1,7 +1,7 @@
-"""A client's connection that speaks HTTP, or no protocol that a node knows.
+"""A client connection that speaks HTTP, or an unknown protocol.
 
-aiohttp answers malformed requests in plain text, before any handler runs; here they get a problem
-like all others.
+aiohttp responds to malformed requests in plain text, before any handler runs; here they get a
+problem response like all other errors.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from .answers import problem_response, stamp
 
 KEEPALIVE_TIMEOUT_S: Final = 75.0
 HEAD_BYTES_MAX: Final = 64 * KiB
-"""Limit of a request's first line and headers together; aiohttp's own limits add up to a MiB."""
+"""Limit on a request's first line and headers together; aiohttp's own limits add up to a MiB."""
 PIPELINED_MAX: Final = 2
 """Pipelined requests at which reading pauses until all have begun. With aiohttp's 32, each
 connection could have a MiB of bodies waiting."""
 LINGER_S: Final = 1.0
-"""Time that a refused client may go on sending its body, so that it gets to read the refusal."""
+"""Time that a refused client may keep sending its body, so that it can read the refusal."""
 
 
 class HttpConnection(web.RequestHandler):
@@ -63,7 +63,7 @@ class HttpConnection(web.RequestHandler):
         elif not self._keepalive:
             self._unasked_bytes += len(data)
             if self._unasked_bytes > self._context.config.body_bytes_max:
-                self._pause_reading_for_buffer()  # for good: it closes when LINGER_S are over
+                self._pause_reading_for_buffer()  # permanently: it closes after LINGER_S
         else:
             self._unasked_bytes = 0
 
@@ -83,9 +83,9 @@ class HttpConnection(web.RequestHandler):
     ) -> web.StreamResponse:
         """Answer a malformed request, or an error that escaped every handler, and close."""
         if exc is not None:
-            exc.__traceback__ = None  # it would keep what came until garbage is collected
+            exc.__traceback__ = None  # it would keep the received bytes until the next GC
         if isinstance(exc, ConnectionError):
-            raise exc  # nobody is there to be answered, and it is nobody's error
+            raise exc  # there is no client to respond to, and it is not an error
         if status != HTTPStatus.BAD_REQUEST:
             return super().handle_error(request, status, exc, message)
         reason = (message or "malformed").splitlines()[0][:200]

@@ -4,8 +4,8 @@
               ^                                              │
               └──── congested, over its quota, or anything unusual happened ────┘
 
-A feed is one task. It knows only ordinary records and heartbeats: at a gap or an error it ends, and
-each of its readers meets that for itself.
+A feed is one task. It handles only ordinary records and heartbeats: at a gap or an error it ends,
+and each of its readers handles that on its own.
 """
 
 from __future__ import annotations
@@ -26,9 +26,10 @@ from ..requests.problems import Problem
 from ..requests.queries import INTEGER_MAX
 
 _UNCOUNTED_BYTES: Final = 64 * KiB
-"""Bytes that may wait in a connection's buffer without counting against the budget for answers."""
+"""Bytes that may wait in a connection's buffer without counting against the budget for
+responses."""
 _AT_A_TIME: Final = 32
-"""Readers that are written to in one turn."""
+"""Readers that are written to in one time slice."""
 _WRITE_US: Final = 30
 
 
@@ -36,10 +37,10 @@ class Source(Protocol):
     """The events that a feed's readers want. A position is an offset, or a Raft index."""
 
     async def wait(self, position: int, timeout_s: float) -> None:
-        """Wait until there may be something behind `position`."""
+        """Wait until there may be something after `position`."""
 
     async def events(self, position: int, end: int) -> tuple[bytes, int] | None:
-        """Return the next events before `end` and the position behind them.
+        """Return the next events before `end` and the position after them.
 
         Returns None at a gap, and for a page that is too large to share.
         """
@@ -48,14 +49,14 @@ class Source(Protocol):
 
 
 class Seat:
-    """An open read's place in a feed."""
+    """An open read's membership in a feed."""
 
     def __init__(self, request: web.BaseRequest, caller: Caller, position: int) -> None:
         self.request = request
         self.caller = caller
         self.position = position
         self.held_bytes = 0
-        """Bytes of the answer budget that the reader gives back once its client has them."""
+        """Bytes of the response budget that the reader releases once they are delivered."""
         self.left: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def leave(self) -> None:
@@ -71,7 +72,7 @@ class Feeds:
         self._feeds: dict[Hashable, _Feed] = {}
 
     async def follow(self, key: Hashable, source: Source, seat: Seat, heartbeat_s: float) -> None:
-        """Have `seat` fed until it must read for itself, which is at once if it is behind."""
+        """Feed `seat` until it must read on its own; return immediately if it lags the feed."""
         feed = self._feeds.get(key)
         if feed is None or feed.task.done():
             feed = self._feeds[key] = _Feed(self._context, source, seat.position, heartbeat_s)
@@ -132,7 +133,7 @@ class _Feed:
                 seat.leave()
 
     async def _next(self) -> bytes | None:
-        """Read on until there are events or nothing more, and take in the seats on the way."""
+        """Read until there are events or the log ends, adding the seats that the feed reaches."""
         while True:
             start = self.position
             self._fed += self._ahead.pop(start, ())
@@ -143,7 +144,7 @@ class _Feed:
             events, self.position = found
             self._fed += self._ahead.pop(start, ())
             for position in [each for each in self._ahead if each < self.position]:
-                for seat in self._ahead.pop(position):  # they came during the read
+                for seat in self._ahead.pop(position):  # they joined during the read
                     seat.leave()
             if events or self.position != end:
                 return events

@@ -21,7 +21,7 @@ async def append_creating(request: Request, batch: Append, timeout_s: float) -> 
 
     async def create() -> web.Response:
         is_new = False
-        with suppress(StreamExists):  # somebody was faster, with other settings
+        with suppress(StreamExists):  # created concurrently, with other settings
             config = complete_stream_config({})
             _, is_new = await writes.create_stream(batch.stream, config, timeout_s=timeout_s)
         return web.Response(status=201 if is_new else 200)

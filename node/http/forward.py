@@ -1,9 +1,9 @@
-"""Forwarding: a request that needs the leader is handled here if this node leads, else sent on.
+"""Forwarding of requests that need the leader, when this node is not the leader.
 
 The body is forwarded unchanged. A request is forwarded only once: `Cute-Forwarded` marks it, and a
-node that does not lead refuses it. A failure before the leader is connected is retried once; after
-a later failure the request may have been written. The wait for a deposed leader ends early: it may
-be frozen, and the client can repeat an idempotent request at the new one.
+node that is not the leader refuses it. A failure before the connection is established is retried
+once; after a later failure the request may have been written. The wait for a deposed leader ends
+early: it may be frozen, and the client can retry an idempotent request on the new one.
 """
 
 from __future__ import annotations
@@ -36,12 +36,12 @@ LeaderHandler: TypeAlias = Callable[[Request, WriteQuery], Awaitable[web.StreamR
 
 FORWARDED: Final = "Cute-Forwarded"
 LEADER_WAIT_S: Final = 1.0
-"""Longest wait for a leader; an election takes about as long."""
+"""Maximum wait for a leader; an election takes about as long."""
 DEPOSED_S: Final = 0.2
-"""Time that a deposed leader has left to answer; one that hands over leadership does so in time."""
+"""Time that a deposed leader has left to respond; enough for a leadership transfer."""
 _POLL_S: Final = 0.02
 _WATCH_S: Final = 0.1
-"""Interval of the check for a new leader, while requests wait for the leader's answer."""
+"""Interval of the check for a new leader, while requests wait for the leader's response."""
 _APPLIED_S: Final = 0.2
 _CONNECT_TIMEOUT_S: Final = 1.0
 _MARGIN_S: Final = 1.0
@@ -77,7 +77,7 @@ class NotTaken(Exception):
 
 
 class AnswerLost(Exception):
-    """The request was sent, at least in part, and no whole answer came back."""
+    """The request was sent, at least in part, and no complete response arrived."""
 
 
 async def _one_attempt(
@@ -93,7 +93,7 @@ async def _one_attempt(
 
 
 class Forwarder:
-    """Connections to other nodes, kept open between requests. Must be made on the event loop."""
+    """Connections to other nodes, kept open between requests. Create it on the event loop."""
 
     def __init__(self) -> None:
         self._leader_watch = _LeaderWatch()
@@ -111,7 +111,7 @@ class Forwarder:
     async def send(
         self, request: Request, base_url: str, term: int, timeout_s: float
     ) -> web.Response:
-        """Forward the request to the node at `base_url`, which led in `term`; return its answer.
+        """Forward the request to `base_url`, the leader in `term`; return its response.
 
         Raises NotConnected; AnswerLost, also when that node is deposed.
         """
@@ -151,7 +151,7 @@ class Forwarder:
 
 
 class _LeaderWatch:
-    """A watch that ends waits for a leader's answer, by TimeoutError, once it is deposed."""
+    """A watch that ends waits for a leader's response with TimeoutError once it is deposed."""
 
     def __init__(self) -> None:
         self._waiting: dict[asyncio.Timeout, tuple[Replica, int]] = {}
@@ -195,12 +195,12 @@ def _payload(body: bytes) -> bytes | io.BytesIO | None:
 async def on_leader(
     request: Request, query: WriteQuery, handler: LeaderHandler
 ) -> web.StreamResponse:
-    """Answer with `handler` if this node leads, else forward to the leader."""
+    """Respond with `handler` if this node is the leader, else forward to the leader."""
     if request.context.replica is None:
         await started(request.context)
     attempt = _Attempt(request, query, handler)
     if isinstance(query, LeaseQuery) and query.hold_ms:
-        with waiting(request):  # here and at the leader it ends with its client
+        with waiting(request):  # a client disconnect cancels it here and on the leader
             return await attempt.run()
     return await attempt.run()
 
@@ -266,7 +266,7 @@ class _Attempt:
                 await self._replica.reads.wait_applied(index, timeout_s=_APPLIED_S)
 
     async def _find_leader(self, failed: str | None) -> None:
-        """Return once a node other than `failed` leads; at the deadline raise `no_leader`."""
+        """Return once a node other than `failed` is leader; at the deadline raise `no_leader`."""
         replica = self._replica
         while not replica.status.is_leader:
             if (

@@ -22,7 +22,7 @@ class Sample(msgspec.Struct, frozen=True):
     at: int
     """End of the sample, ms since the Unix epoch."""
     records_per_s: float
-    """Records applied a second; the same on every node that has caught up."""
+    """Records applied per second; the same on every node that has caught up."""
     append_p50_ms: float | None
     """Median time of the appends that clients sent to this node, in ms; null without any."""
     append_p99_ms: float | None
@@ -59,7 +59,7 @@ class History:
             return
         sample = Sample(
             at=time.time_ns() // 1_000_000,
-            # A stream that is deleted takes its records along.
+            # Deleting a stream lowers the total.
             records_per_s=max(0, vitals.record_count - before.record_count)
             / (self._seen_at - before_at),
             append_p50_ms=_lately_ms(appends, 0.5),

@@ -52,8 +52,8 @@ class Request(web.BaseRequest):
     names: Mapping[str, str] = {}
     """Path parameters by name."""
     parameters: Mapping[str, str] = {}
-    """Query parameters as text, once `read_query` has run; bytes that are no UTF-8 are surrogates.
-    """
+    """Query parameters as text, once `read_query` has run; bytes that are not UTF-8 are
+    surrogates."""
     caller: Caller = STRANGER
     """The caller that the token identifies."""
     allowed_origin: str | None = None
@@ -85,7 +85,7 @@ _INLINE_CHARS_MAX: Final = 64 * KiB
 async def read_query(request: Request, wanted: type[Q]) -> Q:
     """Return the request's parameters; raises Problem `invalid_request`.
 
-    A QUERY, which is a GET with more room, has parameters in its body too. The header
+    A QUERY, which is a GET with a body, has parameters in that body too. The header
     `Cute-Stream-Id` means the same as `stream_id`; older nodes ignore it instead of refusing.
     """
     raw = request.rel_url.raw_query_string
@@ -157,7 +157,7 @@ def waiting(request: Request) -> Iterator[None]:
 
 
 async def reach_level(request: Request, query: LevelQuery) -> None:
-    """Return once local state is as new as `query` wants it.
+    """Return once local state is as fresh as `query` requires.
 
     Raises Problem `invalid_request`, `throttled`; NotCaughtUp, TooStale, NoLeader.
     """

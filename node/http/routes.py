@@ -1,4 +1,4 @@
-"""The table of HTTP routes: handler, parameters, body and answer of each.
+"""The table of HTTP routes: handler, parameters, body and response of each.
 
 A handler is called with the request, its parameters and its body, if it has any. Names in the path
 are checked by then.
@@ -67,7 +67,7 @@ from .request import Request, read_query
 async def get_metrics(request: Request) -> web.Response:
     """Get the node's metrics, for Prometheus.
 
-    Answers during recovery too, and while the node stops.
+    Responds during recovery too, and while the node stops.
     """
     from .handlers import metrics
 
@@ -82,7 +82,7 @@ class Route:
     path: str
     handler: Callable[..., Awaitable[web.StreamResponse]]
     answer: type | Form[Any] | None
-    """Type of a successful answer; None if it has no body."""
+    """Type of a successful response; None if it has no body."""
     query: type[Query] | None = Query
     """Type of the query parameters; None if they are ignored."""
     body: Form[Any] | None = None
@@ -96,9 +96,9 @@ class Route:
     patterns must match the stream and group in the path; the handler checks names from elsewhere.
     """
     acts: tuple[int, ...] = ()
-    """Statuses that mean that an administrative act was done, which `_audit` then records."""
+    """Statuses that mean that an administrative action succeeded, which `_audit` then records."""
     noted_first: bool = False
-    """Whether `_audit` also records the start: the act is slow, or may cost the node its
+    """Whether `_audit` also records the start: the action is slow, or may cost the node its
     leadership."""
     copies: bool = False
     """Whether the route sends raw data from disk; `_audit` records a run of such requests once."""
@@ -139,7 +139,7 @@ def _read(
     answer: type | Form[Any],
     query: type[Query] = LevelQuery,
 ) -> Route:
-    """Return a route that every node answers by itself."""
+    """Return a route that every node serves locally."""
     return Route("GET", path, handler, answer, query, needs="read")
 
 
@@ -156,7 +156,7 @@ def _write(
     acts: tuple[int, ...] | None = None,
     noted_first: bool = False,
 ) -> Route:
-    """Return a route that the leader answers, whichever node is asked.
+    """Return a route that the leader serves, whichever node receives the request.
 
     A route for admins is audited, unless `acts` says otherwise.
     """

@@ -1,6 +1,6 @@
-"""Refusals of malformed input: they name the field, what came and what is wanted.
+"""Errors for malformed input: they name the field, the expected and the received value.
 
-Everything here runs only after something was refused, so it may take its time.
+This code runs only after a request was refused, so it need not be fast.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _KINDS: Final = {
 
 
 def refusal(error: msgspec.ValidationError, wanted: type, came: Any, *, what: str) -> Problem:
-    """Return the problem that explains why the untyped value `came` is no `wanted`.
+    """Return the problem that explains why the untyped value `came` is not a valid `wanted`.
 
     `what` is `field` or `parameter`. If `came` is NOTHING, the problem does not quote it.
     """

@@ -20,7 +20,7 @@ def checked_key(key: str, field: str) -> str:
 
 
 PRODUCER_CHARS_MAX: Final = 256
-"""Limit of a producer's name, which may have any characters."""
+"""Limit on a producer's name, which may have any characters."""
 _NAME: Final = r"(?!\.\.?\Z)[A-Za-z0-9._-]{1,249}"
 """The name of a stream or a group, as Kafka allows it; `.` and `..` cannot stand in a path."""
 GROUP_NAME: Final = re.compile(_NAME, re.ASCII)
@@ -28,11 +28,11 @@ STREAM_NAME: Final = re.compile(_NAME + r"(?:@[1-9][0-9]{0,2})?", re.ASCII)
 """The name of a stream, or of one of its partitions."""
 _PATTERN: Final = re.compile(r"[A-Za-z0-9._*-]{1,249}(?:@[0-9*]{1,3})?", re.ASCII)
 PATTERNS_MAX: Final = 5_000
-"""Names and patterns of one read of the one order."""
+"""Maximum number of names and patterns in one read of the global order."""
 WILDCARDS_MAX: Final = 100
-"""Number of `*` in them."""
+"""Maximum number of `*` in them."""
 ORDER_CHARS_MAX: Final = 1_000
-"""Length of the patterns under which a group has its position."""
+"""Maximum length of the patterns under which a group stores its position."""
 INDEX_NAME: Final = re.compile(r"[a-z0-9][a-z0-9._-]{0,63}", re.ASCII)
 
 
@@ -70,7 +70,7 @@ def checked_patterns(field: str, text: str) -> str:
 
 
 def checked_position(field: str, name: str, *, writes: bool) -> str:
-    """Return the name of a stream, or `@` and patterns for their one order. Raises Problem."""
+    """Return the name of a stream, or `@` and patterns for their global order. Raises Problem."""
     if not is_order(name):
         return checked_name(field, name, writes=writes)
     if len(name) > ORDER_CHARS_MAX:

@@ -1,11 +1,11 @@
 """The errors that clients get: RFC 9457 problems with a code of our own.
 
-One table says status, title and whether the same request may succeed later. Every failure is one of
-two kinds: *refused* (side effect `none`: certainly never written) or *unknown* (`maybe`).
+One table gives the status, the title and whether a retry may succeed. Every failure is one of two
+kinds: *refused* (side effect `none`: certainly never written) or *unknown* (`maybe`).
 
-An exception nobody expected has no row. A request that may write answers `outcome_unknown` then:
-its proposal may be on the way, and only its idempotency key can tell. A read had no effect: it
-answers `not_ready`, which sends the client to another node.
+An unexpected exception has no row. A request that may write then gets `outcome_unknown`: its
+proposal may be in flight, and only its idempotency key can resolve that. A read had no effect: it
+gets `not_ready`, which sends the client to another node.
 """
 
 from __future__ import annotations
@@ -217,12 +217,12 @@ TABLE: Final[Mapping[str, Row]] = {
 
 
 class Difference(msgspec.Struct):
-    """A setting whose value differs from the one asked for."""
+    """A setting whose value differs from the requested one."""
 
     there: int | str | bool
     """The stream's value."""
     wanted: int | str | bool
-    """The value that was asked for."""
+    """The requested value."""
 
 
 class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
@@ -239,13 +239,13 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     deleted_at: int | None = None
     """Offset of the tombstone."""
     differs: dict[str, Difference] | None = None
-    """The settings whose values differ from those asked for."""
+    """The settings whose values differ from the requested ones."""
     epoch: int | None = None
     """The producer's newest epoch."""
     expected: int | None = None
     """The producer's next sequence."""
     expires_in_ms: int | None = None
-    """Time left of the lease, in ms."""
+    """Time until the lease expires, in ms."""
     field: str | None = None
     """The field, parameter or header that is wrong, as the client wrote it."""
     first_offset: int | None = None
@@ -253,17 +253,17 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     free_bytes: int | None = None
     """Free bytes on the disk."""
     group: str | None = None
-    """The group asked for."""
+    """The requested group."""
     high_watermark: int | None = None
     """The offset that the stream's next record gets."""
     id: str | None = None
     """The id of the stream that has the name now."""
     index: str | None = None
-    """The secondary index asked for."""
+    """The requested secondary index."""
     lag_ms: int | None = None
     """Time since this node last heard from the leader, in ms."""
     leader: str | None = None
-    """The node that leads, as far as this one knows."""
+    """The leader, as far as this node knows."""
     leader_http: str | None = None
     """Base URL of the leader."""
     limit: str | None = None
@@ -291,17 +291,17 @@ class Facts(msgspec.Struct, kw_only=True, omit_defaults=True):
     part_index: int | None = None
     """Position of the refused part in its list, from 0."""
     reason: str | None = None
-    """One word that says why the node cannot answer."""
+    """One word that says why the node cannot serve the request."""
     setting: str | None = None
     """The setting of the node that would allow it."""
     stream: str | None = None
-    """The stream asked for."""
+    """The requested stream."""
     stream_id: str | None = None
-    """The stream id asked for."""
+    """The requested stream id."""
     waiting_bytes: int | None = None
-    """Bytes of the appends that wait already."""
+    """Bytes of the appends that are already queued."""
     waits_for: dict[str, str] | None = None
-    """Nodes that are needed and missing, each with what is wrong with it."""
+    """Required nodes that are missing, each with the reason."""
     window_start: int | None = None
     """Time since which idempotency keys are remembered, ms since the Unix epoch."""
 
@@ -310,11 +310,11 @@ RETRY_AFTER_S: Final = 1
 """The default `Retry-After`: about one election, in HTTP's whole seconds."""
 
 DETAIL_CHARS_MAX: Final = 500
-"""Limit of a problem's `detail`, which may quote long input."""
+"""Limit on a problem's `detail`, which may quote long input."""
 
 
 class Problem(Exception):
-    """A failure on its way to the client; `facts` become fields of the answer."""
+    """A failure on its way to the client; `facts` become fields of the response."""
 
     def __init__(self, code: str, detail: str, **facts: object) -> None:
         if len(detail) > DETAIL_CHARS_MAX:

@@ -1,6 +1,6 @@
 """Query parameters as msgspec structs: typed, bounded, and no unknown ones.
 
-Every query may hold `redirect` (0 or 1); only what needs the leader heeds it.
+Every query may have `redirect` (0 or 1); only requests that need the leader use it.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ OFFSET_HINTS: Final = {
     "until": "expected an offset, not a time (to find the offset of a time, read with"
     " timestamp=TIME&limit=1 and take the record's offset, or high_watermark if there is none)",
 }
-"""Refusals of a time, by the parameter that takes only offsets."""
+"""Error messages for a time given to a parameter that accepts only offsets."""
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=INTEGER_MAX)]
 
@@ -33,22 +33,22 @@ class Query(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     """The parameters that every request takes."""
 
     redirect: Literal[0, 1] = 0
-    """The switch that, at 1, redirects a request that needs the leader instead of forwarding it."""
+    """If 1, redirect a request that needs the leader instead of forwarding it."""
 
 
 class WriteQuery(Query, frozen=True, kw_only=True):
     timeout_ms: Timeout = TIMEOUT_MS_DEFAULT
-    """Longest wait for the outcome, in ms. After a timeout the outcome may be unknown."""
+    """Maximum wait for the outcome, in ms. After a timeout the outcome may be unknown."""
 
 
 class LeaseQuery(WriteQuery, frozen=True, kw_only=True):
     hold_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
-    """Time to hold the answer back, in ms; `timeout_ms` at most. If the client disconnects
-    meanwhile, the lease ends at once instead of at its expiry."""
+    """Time to delay the response, in ms; at most `timeout_ms`. If the client disconnects meanwhile,
+    the lease ends immediately instead of at its expiry."""
 
 
 class WorkQuery(WriteQuery, frozen=True, kw_only=True):
-    """A worker's parameters. One that has disconnected gets no jobs, whichever node it asked."""
+    """A worker's parameters. A disconnected worker gets no jobs, whichever node it called."""
 
 
 class AppendQuery(WriteQuery, frozen=True, kw_only=True):
@@ -57,24 +57,24 @@ class AppendQuery(WriteQuery, frozen=True, kw_only=True):
     condition: str | UnsetType = msgspec.field(name="if", default=UNSET)
     """A packed batch's other conditions, as the JSON of the field `if` in other bodies."""
     create: Literal[0, 1] = 0
-    """The switch that, at 1, first creates a missing stream, with the default settings."""
+    """If 1, create the stream with default settings if it does not exist."""
 
 
 class LevelQuery(Query, frozen=True, kw_only=True):
-    """The parameters that say how fresh an answer has to be."""
+    """The parameters that say how fresh a response has to be."""
 
     consistency: Literal["local", "bounded", "linearizable"] = "local"
     """The consistency level. `local`: what this node has. `bounded`: no older than `max_lag_ms`.
     `linearizable`: all that was acknowledged before."""
     max_lag_ms: Count | UnsetType = UNSET
-    """Most time since this node heard from the leader, in ms; goes with `consistency=bounded`."""
+    """Maximum time since this node heard from the leader, in ms; requires `consistency=bounded`."""
     after: Count | UnsetType = UNSET
-    """Wait until this node has applied this Raft index, taken from an earlier answer."""
+    """Wait until this node has applied this Raft index, taken from an earlier response."""
 
 
 class StreamQuery(LevelQuery, frozen=True, kw_only=True):
     stream_id: str | None = None
-    """Id of the stream meant; the request is refused if another stream has its name now."""
+    """Expected stream id; the request is refused if another stream now has the name."""
 
 
 class ReadQuery(StreamQuery, frozen=True, kw_only=True):
@@ -85,16 +85,16 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     end there. In ms since the Unix epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`.
     """
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 500
-    """Most records to return."""
+    """Maximum number of records to return."""
     max_bytes: Annotated[int, Meta(ge=1, le=8 << 20)] = 1 << 20
     """Approximate limit of the bytes scanned, or returned if an index finds the `key`. At least one
     record is returned in any case."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
     """Time to wait for a record at the end of the stream, in ms."""
     key: str | UnsetType = UNSET
-    """Return only records with this key. A `btree` index on `key` spares the scan."""
+    """Return only records with this key. A `btree` index on `key` avoids the scan."""
     until: Count | UnsetType = UNSET
-    """End before this offset; with `order=desc` at it. A time is refused, also one in ms."""
+    """End before this offset; with `order=desc` at it. A time is refused, even in ms."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records; `desc` returns the newest first."""
 
@@ -104,7 +104,7 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
 
     @property
     def key_bytes(self) -> bytes | None:
-        """The key wanted; None: any. It need not be UTF-8."""
+        """The requested key, or None for any. It need not be UTF-8."""
         return (
             None if isinstance(self.key, UnsetType) else self.key.encode(errors="surrogateescape")
         )

@@ -18,15 +18,15 @@ from .problems import invalid
 
 ITEMS_MAX: Final = 100
 TERMS_MAX: Final = 16
-"""Limit of one item's terms."""
+"""Limit on one item's terms."""
 VALUES_MAX: Final = 100
-"""Limit of one term's values."""
+"""Limit on one term's values."""
 VALUES_IN_ALL_MAX: Final = 2_000
-"""Limit of the values in one search or append: each is parsed on the event loop, and sought."""
+"""Limit on the values in one search or append: each is parsed on the event loop and looked up."""
 
 
 class Base64(msgspec.Struct, forbid_unknown_fields=True):
-    """Bytes that are no UTF-8, which a key may be."""
+    """Bytes that are not UTF-8, which a key may be."""
 
     b64: str
     """The bytes, in base64."""
@@ -38,18 +38,18 @@ TermValue: TypeAlias = str | int | float | bool | Base64 | None
 class Term(msgspec.Struct, forbid_unknown_fields=True):
     """The records for which a secondary index has the value `eq`, or one of those `in` a list.
 
-    A value has the type that it is written in: `"4711"` is a text, `4711` a number. Keys and
-    headers are texts, so there both mean the text.
+    A value has its JSON type: `"4711"` is a string, `4711` a number. Keys and headers are strings,
+    so for them both mean the string.
     """
 
     index: str
     """Name of a secondary index."""
     eq: TermValue | UnsetType = UNSET
-    """The value wanted."""
+    """The value to match."""
     among: Annotated[list[TermValue], Meta(min_length=1, max_length=VALUES_MAX)] | UnsetType = (
         msgspec.field(name="in", default=UNSET)
     )
-    """The values wanted, instead of `eq`; one of them is enough."""
+    """The values to match, instead of `eq`; any one of them matches."""
     type: TermType | UnsetType = UNSET
     """The way to read a string, as in a search for one value; by default `text`."""
 

@@ -1,5 +1,5 @@
-// Requests to the cluster. The node that served this page is asked first; when it does not answer,
-// another one is, for a while.
+// Requests to the cluster. The node that served this page is tried first; when it does not respond,
+// another node is used for a while.
 
 import { refresh, store } from "./store.js";
 
@@ -8,12 +8,12 @@ const AVOIDED_MS = 5_000;
 const TIMEOUT_MS = 10_000;
 const TOKEN = "cute-token";
 
-/** The node that served this page, addresses of the others, and when which one did not answer. */
+/** The node that served this page, addresses of the others, and when each last failed to respond. */
 let home = null;
 let others = [];
 const silentSince = new Map();
 
-/** Whether requests are refused for want of a (good) token. */
+/** Whether requests are refused for lack of a valid token. */
 export const locked = store(false);
 
 export class Problem extends Error {
@@ -23,10 +23,10 @@ export class Problem extends Error {
   }
 }
 
-/** Whether the node has refused because it is fenced: then it takes only the root token. */
+/** Whether the node has refused because it is fenced: then it accepts only the root token. */
 export const isOfFence = (problem) => Boolean(problem?.detail?.includes("is fenced"));
 
-/** No node answered: whether the request was carried out is not known. */
+/** No node responded: the outcome of the request is unknown. */
 export class Unreachable extends Error {}
 
 export function knowNodes(cluster) {
@@ -65,13 +65,13 @@ export async function get(path, { signal, timeoutMs = TIMEOUT_MS } = {}) {
   return response.json();
 }
 
-/** A read whose question is a body. */
+/** A read whose query is in the body. */
 export async function post(path, body, { signal }) {
   const options = { method: "POST", body: JSON.stringify(body), signal, timeoutMs: TIMEOUT_MS };
   return (await fromAny(path, options)).json();
 }
 
-/** Write: sent once, for who does not hear back cannot know what became of it. */
+/** Write: sent only once, because without a response its outcome is unknown. */
 export async function send(method, path, body) {
   const [base] = inOrder();
   let response;
@@ -92,7 +92,7 @@ export async function send(method, path, body) {
   return response.status === 204 ? null : response.json();
 }
 
-/** Yield what a read that stays open tells, until it ends or `signal` ends it. */
+/** Yield the events of a streaming read, until it ends or `signal` aborts it. */
 export async function* follow(path, signal) {
   const headers = { Accept: "application/x-ndjson" };
   const response = await fromAny(path, { signal, headers, timeoutMs: TIMEOUT_MS });
@@ -124,7 +124,7 @@ async function fromAny(path, options) {
   throw last;
 }
 
-/** Home first, unless it was silent just now. */
+/** This page's node first, unless it recently failed to respond. */
 function inOrder() {
   const all = [HOME, ...others];
   const now = performance.now();

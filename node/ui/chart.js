@@ -5,7 +5,7 @@ import { html, useEffect, useRef, useState } from "./vendor/preact.js";
 import uPlot from "./vendor/uplot.js";
 
 const HEIGHT = 132;
-const LATELY = 3; // Nodes that were asked a little later have told a little more.
+const LATELY = 3; // Nodes that were polled slightly later have slightly newer samples.
 const SHORTEST_S = 300;
 const WHOLE_S = [60, 120, 300, 600];
 const STEP_S = 4; // Nodes measure every 2 s, each at its own moments.
@@ -123,7 +123,7 @@ function options(width, lines, format, setAt) {
 
 const minute = (seconds) => time(seconds * 1000).slice(-8, -3);
 
-/** What a colour of the style sheet is at the moment: a canvas knows nothing of those. */
+/** Resolve a CSS colour variable: a canvas cannot use variables. */
 function colour(name, alpha = 1) {
   const probe = document.createElement("i");
   probe.style.color = `color-mix(in srgb, var(${name}) ${alpha * 100}%, transparent)`;

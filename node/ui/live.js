@@ -1,15 +1,15 @@
-// What the cluster is like at this moment. Asked for twice a second while somebody looks.
+// The cluster's current status, polled twice a second while the tab is visible.
 
 import { get, isOfFence, knowNodes, locked } from "./api.js";
 import { rest, store, usePolled, useStore } from "./store.js";
 
 const PERIOD_MS = 500;
-const SEARCHING_MS = 200; // While nobody leads.
+const SEARCHING_MS = 200; // While there is no leader.
 const PATIENCE_MS = 1_000;
 const PATIENCE_AGAIN_MS = 3_000; // A node without a leader takes a second to refuse a token.
 const KEPT_MS = 30 * 60_000;
 
-/** `cluster`: the newest answer; `problem`: why there is no newer one. */
+/** `cluster`: the latest response; `problem`: why there is no newer one. */
 export const live = store({ cluster: null, problem: null });
 
 export const useCluster = () => useStore(live).cluster;
@@ -30,7 +30,7 @@ export async function watch() {
   }
 }
 
-/** What each node told of itself, by id: its view of the cluster, samples, lines of its log. */
+/** Each node's report, by id: its view of the cluster, samples, lines of its log. */
 const told = new Map();
 
 async function askMember(id, signal) {
@@ -46,7 +46,7 @@ async function askMember(id, signal) {
   });
 }
 
-/** Return what all nodes tell, by id; one that is silent keeps what it told before. */
+/** Return all nodes' reports, by id; an unreachable node keeps its previous report. */
 export function useMembers(periodMs = 2_000) {
   const ids = (useCluster()?.nodes ?? []).map((node) => node.id);
   const ask = async (signal) => {

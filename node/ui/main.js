@@ -103,7 +103,7 @@ function Colours() {
   </select>`;
 }
 
-/** The node that served this page is gone, and another one answers in its place. */
+/** The node that served this page is gone, and another one responds instead. */
 function Away({ state }) {
   if (!isAway() || state.problem || !state.cluster) return null;
   const helper = state.cluster.nodes.find((node) => node.id === state.cluster.node);
@@ -113,7 +113,7 @@ function Away({ state }) {
   </div>`;
 }
 
-/** The node that served this page runs another build by now, which has another page. */
+/** The node that served this page now runs a different build, with a different UI. */
 function Renewed({ state: { cluster } }) {
   const first = useRef();
   if (!cluster || isAway()) return null;

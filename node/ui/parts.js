@@ -1,4 +1,4 @@
-// What all views are made of.
+// Components shared by all views.
 
 import { Unreachable, fileAt } from "./api.js";
 import { ago, count, moment, rate, time } from "./format.js";
@@ -7,7 +7,7 @@ import { html, useEffect, useErrorBoundary, useReducer, useRef, useState } from 
 
 export const Dot = ({ level }) => html`<span class="dot ${level}" aria-hidden="true"></span>`;
 
-/** How long ago something was, kept true; the moment itself is its title. */
+/** A relative time that keeps updating; the absolute time is its tooltip. */
 export function Ago({ at }) {
   const [, redraw] = useReducer((value) => value + 1, 0);
   useEffect(() => {
@@ -40,7 +40,7 @@ export const Empty = ({ title, children }) =>
     <p>${children}</p>
   </div>`;
 
-/** What `draw` returns; if that fails, the page says so here, and goes on around it. */
+/** An error boundary: render `draw()`, or its error without breaking the rest of the page. */
 export function Guarded({ draw }) {
   const [error] = useErrorBoundary((fault) => console.error(fault));
   if (!error) return html`<${Drawn} draw=${draw} />`;
@@ -50,7 +50,7 @@ export function Guarded({ draw }) {
 
 const Drawn = ({ draw }) => draw();
 
-/** The answer of `usePolled`, or why there is none yet. */
+/** The result of `usePolled`, or why there is none yet. */
 export function Loaded({ from, children }) {
   if (from.data !== undefined) {
     return html`<${Failure} problem=${from.problem} />
@@ -83,7 +83,7 @@ export const Table = ({ label, columns, children }) =>
     </table>
   </div>`;
 
-const SHOWN = 100; // Rows at first: each has twenty elements, and is drawn anew every 2 s.
+const SHOWN = 100; // Rows at first: each has twenty elements, and is redrawn every 2 s.
 
 export const Find = ({ wanted, onFind }) =>
   html`<input
@@ -94,7 +94,7 @@ export const Find = ({ wanted, onFind }) =>
     onInput=${(event) => onFind(event.target.value)}
   />`;
 
-/** The first of `all` whose `textOf` has what is `wanted`; says so if there are more. */
+/** The first items of `all` whose `textOf` contains `wanted`, with a button to show more. */
 export function Long({ all, wanted = "", textOf, children }) {
   const [limit, setLimit] = useState(SHOWN);
   const text = wanted.trim().toLowerCase();
@@ -118,8 +118,8 @@ export function Growth({ perSecond }) {
 // ---- dialogs
 
 /**
- * Ask before something is done. `act` does it and returns what to say afterwards; if that is
- * nothing, the dialog is not over. `children` tell what will happen in this very case.
+ * A confirmation dialog. `act` performs the action and returns a notification text; without one,
+ * the dialog stays open. `children` describe the consequences in this particular case.
  */
 export function Dialog({ title, verb, act, isDanger, isReady = true, onClose, children }) {
   const element = useRef();
@@ -154,7 +154,7 @@ export function Dialog({ title, verb, act, isDanger, isReady = true, onClose, ch
   </dialog>`;
 }
 
-// ---- a word about what was done
+// ---- notifications
 
 const said = store(null);
 
@@ -170,7 +170,7 @@ export function Said() {
   return html`<div class="said" role="status">${message && html`<p>${message.text}</p>`}</div>`;
 }
 
-/** Browsers lend the clipboard to pages that came by https or from this machine. */
+/** Browsers allow clipboard access only over https or from localhost. */
 export function Copy({ text, label }) {
   const [isDone, setIsDone] = useState(false);
   if (!navigator.clipboard) return null;

@@ -1,4 +1,4 @@
-// Streams, and how fast they grow: the difference between two looks.
+// Streams, and how fast they grow: the difference between two polls.
 
 import { get } from "./api.js";
 import { usePolled } from "./store.js";
@@ -6,7 +6,7 @@ import { usePolled } from "./store.js";
 const PERIOD_MS = 2_000;
 const LOOKS = 40;
 
-/** Earlier looks at each stream, by its id: it may have been deleted and made anew. */
+/** Earlier samples of each stream, by its id: it may have been deleted and recreated. */
 const looks = new Map();
 
 /** Return all partitions of the topic that `stream` is one of, in their order; itself if it has no others. */
@@ -16,7 +16,7 @@ export function partitionsOf(stream, all) {
   return names.map((name) => byName.get(name)).filter(Boolean);
 }
 
-/** Return all streams with `perSecond`, new records (null after the first look), and `rates`, those of the last looks. */
+/** Return all streams with `perSecond`, new records (null after the first poll), and `rates`, their recent history. */
 export function useStreams() {
   return usePolled(
     async (signal) => {
@@ -40,6 +40,6 @@ function withRates(stream) {
   return { ...stream, count, perSecond, rates };
 }
 
-/** Another node may have answered meanwhile, which is a little behind: nothing shrinks for that. */
+/** A slightly lagging node may have responded meanwhile, so clamp the rate at zero. */
 const rateBetween = (before, after) =>
   Math.max(0, after.end - before.end) / ((after.at - before.at) / 1000);

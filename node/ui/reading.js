@@ -1,4 +1,4 @@
-// Reading a stream or the one order: page by page, or as its records come.
+// Reading a stream or the global order: page by page, or as its records come.
 
 import { Problem, follow, get } from "./api.js";
 import { rest } from "./store.js";
@@ -7,7 +7,7 @@ import { searchByQuery, timeOf } from "./views/query.js";
 
 const PAGE = 50;
 const PAGE_BYTES = 256 << 10;
-const PAGES = 40; // Looked through for one record, until somebody asks for more.
+const PAGES = 40; // Pages scanned for a match before the user must ask for more.
 const KEPT = 300; // Records of a tail.
 const READABLE = 100; // Records a second; of more, only the newest are shown.
 
@@ -36,7 +36,7 @@ export function usePages(stream, asked) {
   return { ...state, more: next == null ? null : () => load(records, next) };
 }
 
-/** Return the next page that has records, `next` being where to go on, or null at the end. */
+/** Return the next page that has records, `next` being where to continue, or null at the end. */
 async function look(stream, asked, next, signal) {
   let page = { records: [], next };
   for (let pages = 0; pages < PAGES; pages += 1) {
@@ -104,7 +104,7 @@ async function tail(stream, signal, show, fail) {
   }
 }
 
-/** Show records until nobody looks, or they come too fast. */
+/** Show records until the tab is hidden, or they arrive too fast. */
 async function lap(stream, from, next, signal, show) {
   const began = performance.now();
   let taken = 0;
@@ -125,7 +125,7 @@ async function lap(stream, from, next, signal, show) {
 }
 
 /**
- * The one order of `asked`: `{streams, key, until, jump}`, which stay as they are. A time in `until`
+ * The global order of `asked`: `{streams, key, until, jump}`, which stay as they are. A time in `until`
  * chooses records by their own; with `jump` only those before the first later record.
  *
  * Returns `{records, streams, isBusy, hasSkipped, problem, more}`.
@@ -173,7 +173,7 @@ export function useLog(asked, isFollowing) {
   return { ...state, more: next ? () => attempt(() => older(records, next)) : null };
 }
 
-/** Whether `until` is a time, and no Raft index. */
+/** Whether `until` is a time rather than a Raft index. */
 export const isTime = (until) => Boolean(until) && !/^\s*\d{1,12}\s*$/.test(until);
 
 function beginOf({ until, jump }) {
@@ -181,7 +181,7 @@ function beginOf({ until, jump }) {
   return jump ? { until: timeOf(until) } : {};
 }
 
-/** Return the next page of the one order that has records, the newest first, or the last page. */
+/** Return the next page of the global order that has records, the newest first, or the last page. */
 async function lookDown({ streams, key, until }, from, signal) {
   const query = new URLSearchParams({ streams, order: "desc", limit: PAGE, within: "", ...from });
   if (key) query.set("key", key);

@@ -1,4 +1,4 @@
-// The HTTP API to read and to try: what /v1/openapi.json says, as a page.
+// The interactive HTTP API reference, rendered from /v1/openapi.json.
 
 import { authorization } from "./api.js";
 import { Copy, Field } from "./parts.js";
@@ -91,7 +91,7 @@ function Details({ path, method, operation }) {
   </div>`;
 }
 
-/** The parameters with room for values, and what the node answers to them. */
+/** A form for the parameters, and the node's response. */
 function Trial({ path, method, parameters, body }) {
   const [values, setValues] = useState({});
   const [text, setText] = useState(body ? JSON.stringify(sample(body), null, 2) : "");

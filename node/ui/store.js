@@ -1,4 +1,4 @@
-// Values that several parts of the page show, and questions that are asked again and again.
+// Values that several parts of the page show, and polling.
 
 import { useEffect, useReducer, useState } from "./vendor/preact.js";
 
@@ -23,13 +23,13 @@ export function useStore(shared) {
   return shared.get();
 }
 
-const HIDDEN_MS = 60_000; // A tab that nobody sees asks once a minute.
-const SHARE = 20; // What takes long is asked for a twentieth of the time …
-const SLOWEST_MS = 15_000; // … but as often as this.
+const HIDDEN_MS = 60_000; // A hidden tab polls once a minute.
+const SHARE = 20; // A slow request is in flight a twentieth of the time …
+const SLOWEST_MS = 15_000; // … but is repeated at least this often.
 
 const changes = new EventTarget();
 
-/** Have everything that is shown asked for anew: something was changed. */
+/** Refetch everything that is shown, after a change. */
 export function refresh() {
   changes.dispatchEvent(new Event("change"));
 }
@@ -57,9 +57,9 @@ export function rest(periodMs, signal) {
 }
 
 /**
- * Ask, and ask again every `periodMs`; anew when one of `inputs` is another one.
+ * Poll every `periodMs`; restart when one of `inputs` changes.
  *
- * Returns the newest answer as `data`, and what went wrong with the last question as `problem`.
+ * Returns the latest result as `data`, and the last request's error as `problem`.
  */
 export function usePolled(ask, periodMs, inputs) {
   const [state, setState] = useState({});

@@ -1,11 +1,11 @@
-// How the cluster is, in words: one verdict, and what is wrong, the worst first.
+// The cluster's health as text: one verdict, and the problems, worst first.
 
 import { about, capital, count, list, plural, size, word } from "./format.js";
 
 const CLOCK_MS = 1_000;
 const DISK_SOON_MS = 72 * 3_600_000;
 
-/** Its disk is as good as full, or will be soon if it goes on filling as it does. */
+/** Whether the node's disk is nearly full, or will be soon at the current rate. */
 export const isShort = (node) =>
   node.disk_is_short || (node.disk_full_in_ms ?? Infinity) < DISK_SOON_MS;
 
@@ -48,7 +48,7 @@ export function verdict({ cluster, problem }) {
   return { level: "good", title: healthy(cluster.nodes.length, mayFail), troubles };
 }
 
-/** So it is while the leader, or a majority, has no room. */
+/** True while the leader, or a majority, is low on disk space. */
 function refusesAppends({ nodes, leader }) {
   const voters = nodes.filter((node) => node.role === "voter");
   const short = voters.filter((node) => node.disk_is_short);

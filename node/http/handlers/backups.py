@@ -1,6 +1,6 @@
 """The routes that `cute backup` copies from: a node's checkpoint and its segments, as on disk.
 
-Both answer `application/octet-stream`. The client verifies its copy: all of it has checksums.
+Both respond with `application/octet-stream`. The client verifies its copy: all of it has checksums.
 """
 
 from __future__ import annotations
@@ -31,9 +31,9 @@ class SegmentQuery(Query, frozen=True, kw_only=True):
     generation: Count = 0
     """The segment's generation: how often compaction has rewritten its records."""
     position: Count = 0
-    """Position of the first byte wanted."""
+    """Position of the first byte to return."""
     max_bytes: Annotated[int, Meta(ge=1, le=4 << 20)] = 1 << 20
-    """Bytes wanted; the answer has fewer only at the segment's end."""
+    """Number of bytes to return; the response is shorter only at the segment's end."""
 
 
 class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -44,7 +44,7 @@ class BackupBody(msgspec.Struct, forbid_unknown_fields=True):
     url: Annotated[str, Meta(max_length=2000)]
     """URL of the backup's location."""
     index: Count
-    """Raft index up to which the backup has everything."""
+    """Raft index up to which the backup is complete."""
     bytes: Count
     """Size of all its files, in bytes."""
 

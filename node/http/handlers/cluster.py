@@ -23,7 +23,7 @@ from ..request import Request
 
 class LeaderBody(msgspec.Struct, forbid_unknown_fields=True):
     node: str | UnsetType = UNSET
-    """Id of the node that is to lead; by default the best candidate."""
+    """Id of the new leader; by default the best candidate."""
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
@@ -68,7 +68,7 @@ async def get_cluster(request: Request, query: Query) -> web.Response:
 
 
 def _may_see(caller: Caller, limit: LimitUse) -> bool:
-    """Tell whether `caller` may read the stream or group that the limit names as its owner."""
+    """Return whether `caller` may read the stream or group that owns the limit."""
     stream, group = limit.owner.get("stream"), limit.owner.get("group")
     return caller.may("read", stream=stream, group=group)
 
@@ -76,9 +76,9 @@ def _may_see(caller: Caller, limit: LimitUse) -> bool:
 async def transfer_leadership(
     request: Request, query: WriteQuery, body: LeaderBody
 ) -> web.Response:
-    """Hand leadership to a node, or to the best candidate.
+    """Transfer leadership to a node, or to the best candidate.
 
-    Answers once that node leads.
+    Responds once that node is the leader.
     """
     replica = request.context.live_replica()
     node = None if isinstance(body.node, UnsetType) else body.node
@@ -92,7 +92,7 @@ async def transfer_leadership(
 async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) -> web.Response:
     """Bootstrap a cluster although listed nodes are lost.
 
-    Send this to a node that waits to bootstrap one. Be sure that the lost nodes have no data.
+    Send this to a node that is waiting to bootstrap. Make sure that the lost nodes have no data.
     """
     replica = request.context.live_replica()
     leader = await replica.members.found(body.without, timeout_s=query.timeout_ms / 1000)
@@ -102,7 +102,7 @@ async def found_cluster(request: Request, query: WriteQuery, body: FoundBody) ->
 async def add_member(request: Request, query: WriteQuery, body: MemberBody) -> web.Response:
     """Add a node, or give a member another role or address.
 
-    Answers once the node has caught up and has its role.
+    Responds once the node has caught up and has its role.
     """
     if not NODE_ID.fullmatch(body.id):
         raise invalid("id", "expected up to 63 letters, digits and . _ -, as in 'n1'")
@@ -131,7 +131,7 @@ def _raft_address(text: str, *, is_open: bool) -> Address:
 async def remove_member(request: Request, query: WriteQuery) -> web.Response:
     """Remove a node from the cluster.
 
-    The leader hands over before it removes itself.
+    The leader transfers leadership before it removes itself.
     """
     node = request.names["member"]
     replica = request.context.live_replica()
@@ -140,12 +140,12 @@ async def remove_member(request: Request, query: WriteQuery) -> web.Response:
 
 
 async def drain_member(request: Request, query: WriteQuery) -> web.Response:
-    """Make a node leave leadership to others, also after restarts."""
+    """Drain a node: keep it from being the leader, even after restarts."""
     return await _set_drained(request, query, is_drained=True)
 
 
 async def undrain_member(request: Request, query: WriteQuery) -> web.Response:
-    """Allow a drained node to lead again."""
+    """Allow a drained node to become the leader again."""
     return await _set_drained(request, query, is_drained=False)
 
 

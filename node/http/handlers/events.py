@@ -1,14 +1,14 @@
 """Reads that stay open: records as they are committed, as server-sent events or lines of JSON.
 
     record      {offset, timestamp, key, value, headers}; a server-sent event's `id` is the offset
-    gap         {from, to, reason}: records of [from, to) that are gone; the stream goes on at `to`
-    heartbeat   {high_watermark, scanned_to}: at the beginning, and while no record comes
+    gap         {from, to, reason}: records of [from, to) that are gone; the stream resumes at `to`
+    heartbeat   {high_watermark, scanned_to}: at the beginning, and while there are no records
     error       a problem; the last event, as `stream_replaced` if the name means another stream now
 
-What fails before the first byte is an ordinary problem. After that every record of the range is
-sent or lies in a gap, in order, until the stream ends: at `until` or `limit`, by an error, because
-the client goes or takes nothing any more, or because the node stops. A client that wants more asks
-again behind its last offset. Reads that have caught up share a feed (`feeds.py`).
+A failure before the first byte is an ordinary problem response. After that, every record of the
+range is sent or lies in a gap, in order, until the stream ends: at `until` or `limit`, on an error,
+when the client disconnects or stops reading, or when the node stops. A client resumes after its
+last offset. Reads that have caught up share a feed (`feeds.py`).
 """
 
 from __future__ import annotations
@@ -50,13 +50,13 @@ class Gap(msgspec.Struct, rename={"begin": "from", "end": "to"}):
     begin: int
     """First offset that is gone."""
     end: int
-    """Offset at which the stream goes on."""
+    """Offset at which the stream continues."""
     reason: Literal["trim"] = "trim"
     """The reason that the records are gone."""
 
 
 class Heartbeat(msgspec.Struct):
-    """The position of an open read, sent at its start and while no record comes."""
+    """The position of an open read, sent at its start and while there are no records."""
 
     high_watermark: int
     scanned_to: int
@@ -64,15 +64,15 @@ class Heartbeat(msgspec.Struct):
 
 
 HEARTBEAT_S: Final = 5.0
-"""Longest time without an event."""
+"""Maximum time without an event."""
 _PAGE_BYTES: Final = 256 * KiB
 PAGE_RECORDS: Final = 1_000
-"""Limit of the records that one open read holds at a time."""
+"""Limit on the records that one open read holds at a time."""
 _FED_BYTES_MAX: Final = 5 * MiB
 """Largest page that a feed encodes whole; JSON can be six times as large as the records."""
 _PIECE_BYTES: Final = 64 * KiB
 _BUSY_S: Final = 0.02
-"""Pause before the next try while the answer budget is full; each try reads and unpacks."""
+"""Pause before the next try while the response budget is full; each try reads and unpacks."""
 _EVENT_ID: Final = re.compile(r"[0-9]{1,18}", re.ASCII)
 
 _to_json = msgspec.json.Encoder().encode
@@ -84,8 +84,8 @@ Fields: TypeAlias = TextRecord | Gap | Heartbeat | dict[str, object]
 def as_event(kind: str, fields: Fields) -> bytes:
     """Return a server-sent event. JSON has no line breaks: one data line is enough.
 
-    An error about the stream clears the last event id: a browser reconnects by itself, and would go
-    on in the middle of whatever has the name then.
+    An error about the stream clears the last event id: a browser reconnects automatically, and
+    would otherwise resume in the middle of a different stream with the same name.
     """
     name = f"event: {kind}"
     if isinstance(fields, TextRecord):
@@ -116,7 +116,7 @@ def stream_type(request: Request) -> str | None:
 async def follow_records(
     request: Request, name: str, query: ReadQuery, media_type: str
 ) -> web.StreamResponse:
-    """Answer with a stream of events; `wait_ms` is ignored.
+    """Respond with a stream of events; `wait_ms` is ignored.
 
     The consistency level holds at the start. Raises as `answer_open` does.
     """
@@ -152,13 +152,13 @@ async def _start(request: Request, info: StreamInfo, query: ReadQuery) -> int:
     if start > info.high_watermark:
         await before_refusing(context)
         info = context.live_replica().reads.stream(info.name, info.id)
-    if start > info.high_watermark:  # trimmed records are no error: the first event tells the gap
+    if start > info.high_watermark:  # trimmed records are reported as a gap, not an error
         check_range(start, info.log_start_offset, info.high_watermark)
     return start
 
 
 def _resumed(request: Request) -> int | None:
-    """Return the offset behind `Last-Event-ID`; None without that header."""
+    """Return the offset after `Last-Event-ID`; None without that header."""
     given = request.headers.get("Last-Event-ID")
     if given is None:
         return None
@@ -168,7 +168,11 @@ def _resumed(request: Request) -> int | None:
 
 
 class OpenRead(ABC):
-    """One open read: `run` until it ends, `fail` if that was an error. It is a `feeds.Source`."""
+    """One open read: `run` until it ends, `fail` if that was an error. It is a `feeds.Source`.
+
+    Owns the streamed response and the read's `position`. Every record before that position was
+    sent, did not match, or was removed.
+    """
 
     def __init__(self, request: Request, limit: int, media_type: str, start: int, end: int) -> None:
         self.response = web.StreamResponse(headers={"Content-Type": media_type})
@@ -211,7 +215,7 @@ class OpenRead(ABC):
             await asyncio.sleep(0)
 
     async def fail(self, error: Exception) -> None:
-        """Send the error as the last event, unless it is only that the node stops."""
+        """Send the error as the last event, unless the node is merely stopping."""
         problem = problem_of(error, writes=False)
         request_id = self.request.id
         if not isinstance(error, Problem | ReplicationError):
@@ -240,7 +244,7 @@ class OpenRead(ABC):
             await asyncio.sleep(pause_s)
 
     async def _wait_in_line(self) -> None:
-        """Wait before the next try; while the answer budget is full, open reads retry one at a
+        """Wait before the next try; while the response budget is full, open reads retry one at a
         time."""
         while True:
             try:
@@ -325,7 +329,7 @@ class EventStream(OpenRead):
             self.position = page.next_offset
             self._records_left -= len(page.records)
             return page.next_offset >= page.result.high_watermark
-        await go_on()  # the error is gone by now, and with it what had been read
+        await go_on()  # the error, and the data that it referenced, are freed by now
         return False
 
     async def _read(self, start: int, end: int, limit: int, wait_ms: int = 0) -> Page:

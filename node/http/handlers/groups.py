@@ -47,7 +47,7 @@ class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
     member: Member
-    """A name for the consumer that asks, unique in its group."""
+    """The consumer's name, unique in its group."""
     ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] | UnsetType = UNSET
     """Time for which the lease holds without renewal, in ms; 30,000 by default."""
 
@@ -116,7 +116,7 @@ async def acquire_lease(request: Request, query: LeaseQuery, body: LeaseBody) ->
 async def release_lease(request: Request, query: WriteQuery, body: ReleaseBody) -> web.Response:
     """Release a lease.
 
-    Releasing one that has already ended is no error.
+    Releasing one that has already ended is not an error.
     """
     group, stream = _names(request)
     lease = lease_number(body.lease)

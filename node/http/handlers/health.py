@@ -15,7 +15,7 @@ from ..answers import answer
 from ..request import Request
 
 DAMAGED_MAX: Final = 10
-"""Limit of the damaged places that an answer names."""
+"""Maximum number of damaged ranges in a response."""
 
 
 class Alive(msgspec.Struct):
@@ -25,17 +25,17 @@ class Alive(msgspec.Struct):
 
 class Ready(msgspec.Struct, omit_defaults=True):
     status: Literal["ready"]
-    """Always `ready`; a node that is not ready answers with a problem."""
+    """Always `ready`; a node that is not ready responds with a problem."""
     damaged: list[DamagedPlace] = []
-    """The first ten places with damaged records that are being repaired."""
+    """The first ten damaged ranges that are being repaired."""
     lag_ms: int | None = None
-    """Time since a leader was last heard; only on a learner that has none."""
+    """Time since the last contact with a leader; only on a learner that has no leader."""
 
 
 async def livez(request: Request) -> web.Response:
     """Check that the process is alive.
 
-    Answers during recovery too, and while the node stops.
+    Responds during recovery too, and while the node stops.
     """
     return answer(request, Alive())
 
@@ -43,10 +43,10 @@ async def livez(request: Request) -> web.Response:
 async def readyz(request: Request) -> web.Response:
     """Check that the node has a leader and has caught up.
 
-    If not, `reason` says why, and `waits_for` names the nodes that are needed and missing. A node
-    that repairs damaged records serves all others, and lists the damage as `damaged`. A learner
-    that has lost its leader stays ready for local reads, and says `lag_ms`. On a node that needs
-    tokens, only admins get more than yes or no.
+    If not, `reason` says why, and `waits_for` names the required nodes that are missing. A node
+    that is repairing damaged records serves all other records, and lists the damage as `damaged`. A
+    learner that has lost its leader stays ready for local reads, and reports `lag_ms`. On a node
+    that requires tokens, only admins get details.
     """
     context = request.context
     reason = why_not_ready(context)

@@ -1,4 +1,4 @@
-"""Secondary indexes of a stream: create, alter, look at, list, drop."""
+"""Secondary indexes of a stream: create, alter, describe, list, drop."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from ..request import Request, reach_level
 
 class IndexQuery(WriteQuery, frozen=True, kw_only=True):
     replace: Literal[0, 1] = 0
-    """The switch that, at 1, rebuilds an existing index of this name that has another `on`."""
+    """If 1, rebuild an existing index of this name that has a different `on`."""
 
 
 class IndexBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -46,8 +46,8 @@ class AllIndexes(msgspec.Struct):
 async def put_index(request: Request, query: IndexQuery, body: IndexBody) -> web.Response:
     """Create a secondary index of a stream, or change its kind.
 
-    Every node builds it for itself while appends go on. If an index of this name has another `on`,
-    the request is refused unless `replace` is 1.
+    Every node builds its own copy while appends continue. If an index of this name has a different
+    `on`, the request is refused unless `replace` is 1.
     """
     stream, name = _names(request)
     try:
@@ -75,7 +75,7 @@ async def delete_index(request: Request, query: WriteQuery) -> web.Response:
 
 
 async def get_index(request: Request, query: LevelQuery) -> web.Response:
-    """Describe a secondary index, as this node has it."""
+    """Describe a secondary index on this node."""
     stream, name = _names(request)
     await reach_level(request, query)
     context = request.context
@@ -86,7 +86,7 @@ async def get_index(request: Request, query: LevelQuery) -> web.Response:
 
 
 async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
-    """List a stream's secondary indexes, as this node has them."""
+    """List a stream's secondary indexes on this node."""
     stream = request.names["stream"]
     await reach_level(request, query)
     context = request.context
@@ -96,7 +96,7 @@ async def list_indexes(request: Request, query: LevelQuery) -> web.Response:
 
 
 async def list_all_indexes(request: Request, query: LevelQuery) -> web.Response:
-    """List the secondary indexes of all streams, as this node has them."""
+    """List the secondary indexes of all streams on this node."""
     await reach_level(request, query)
     streams: dict[str, list[IndexInfo]] = {}
     for stream, info in request.context.live_replica().indexes.all():

@@ -36,10 +36,10 @@ Delay: TypeAlias = Annotated[int, Meta(ge=0, le=DELAY_MS_MAX)]
 
 
 class Leased(msgspec.Struct, forbid_unknown_fields=True):
-    """Jobs that came in one answer."""
+    """Jobs that were delivered in one response."""
 
     lease: Count
-    """The `lease` of the answer that brought the jobs."""
+    """The `lease` of the response that delivered the jobs."""
     offsets: Offsets
     """Offsets of the jobs' records."""
 
@@ -56,12 +56,12 @@ Parts: TypeAlias = Annotated[list[Leased], Meta(max_length=10_000)]
 
 class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     take: Annotated[int, Meta(ge=0, le=TAKE_MAX)] = 0
-    """Most jobs that the worker wants."""
+    """Maximum number of jobs to take."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
     """Time to wait for a job, in ms; half of `timeout_ms` at most."""
     ahead: bool = False
-    """True if the worker prefetches jobs. If it then falls silent, only the jobs that it named in
-    `begun` count as attempted. It must name `suspects` there before it begins them."""
+    """True if the worker prefetches jobs. If it then times out, only the jobs that it listed in
+    `begun` count as attempted. It must list `suspects` there before it starts them."""
     ttl_ms: Annotated[int, Meta(ge=1, le=TTL_MS_MAX)] = TTL_MS_DEFAULT
     """Time from now for which the worker owns the new jobs and those in `kept`, in ms."""
     member: Member | UnsetType = UNSET
@@ -71,8 +71,8 @@ class WorkBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     kept: Parts = []
     """Jobs that the worker is still working on; their time is renewed."""
     begun: Parts = []
-    """Jobs taken `ahead` that the worker begins now, except those that the answer lists in `lost`.
-    """
+    """Jobs taken `ahead` that the worker begins now, except those that the response lists in
+    `lost`."""
     failed: Annotated[list[Failure], Meta(max_length=10_000)] = []
     """Jobs that failed; any worker may try them again."""
     returned: Parts = []
@@ -96,7 +96,7 @@ class LeasedJob(msgspec.Struct, Generic[R], frozen=True, gc=False):
 
 
 class Jobs(msgspec.Struct, Generic[R]):
-    """The answer to a worker: its new jobs, and those that it has lost."""
+    """The response to a worker: its new jobs, and those that it has lost."""
 
     lease: int | None
     """Number of the lease, to send with the outcome of these jobs; null if there are none."""
@@ -111,8 +111,8 @@ class Jobs(msgspec.Struct, Generic[R]):
     term: int
     index: int
     suspects: list[int] | UnsetType = UNSET
-    """Offsets of the jobs whose previous worker fell silent. Missing while a member runs an older
-    build, which does not know `ahead` and `begun`."""
+    """Offsets of the jobs whose previous worker timed out. Missing while a member runs an older
+    build, which does not support `ahead` and `begun`."""
     removed: list[RemovedJobs] | UnsetType = UNSET
     """Jobs whose records were removed before they were done; missing if there are none. Only one
     worker of the group gets each report."""
@@ -129,15 +129,16 @@ class OpenQuery(StreamQuery, frozen=True, kw_only=True):
     offset: Count = 0
     """First offset to list."""
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 100
-    """Most jobs to list."""
+    """Maximum number of jobs to list."""
 
 
 async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.StreamResponse:
     """Report the outcome of jobs, and take new ones.
 
-    Each record goes to one worker. If that worker is silent for `ttl_ms`, others get its records.
-    Records of one key come in order, one at a time. A record with the header `cute-not-before` does
-    not come before that time, in ms since the Unix epoch. Every report is safe to repeat.
+    Each record goes to one worker. If that worker does not report for `ttl_ms`, others get its
+    records. Records with the same key are delivered in order, one at a time. A record with the
+    header `cute-not-before` is not delivered before that time, in ms since the Unix epoch. Every
+    report is safe to retry.
     """
     group, stream = request.names["group"], request.names["stream"]
     context, timeout_s = request.context, query.timeout_ms / 1000
@@ -179,7 +180,7 @@ async def work_jobs(request: Request, query: WriteQuery, body: WorkBody) -> web.
             UNSET if taken.suspects is None else taken.suspects,
             context.live_replica().jobs.take_removed(group, stream) or UNSET,
         )
-        # Written out here: its bytes are counted until the client has them.
+        # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, described, handed.held_bytes, may_refuse=False)
     finally:
         context.answers.give_back(handed.held_bytes)
@@ -201,11 +202,11 @@ def _dead_letters(body: WorkBody, stream: str) -> DeadLetters | None:
 
 
 async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.Response:
-    """Send a dead letter again.
+    """Resend a dead letter.
 
-    Its record is appended to the stream that it came from, with its key and its own headers, and
-    all groups there get it as a new record. The dead letter stays. A repeat appends nothing, and
-    answers the first receipt with `duplicate`.
+    Its record is appended to its original stream, with its key and its original headers, and all
+    groups there get it as a new record. The dead letter stays. A retry appends nothing, and returns
+    the first receipt with `duplicate`.
     """
     receipt = await send_again(
         request.context,
@@ -220,8 +221,8 @@ async def resend(request: Request, query: WriteQuery, body: ResendBody) -> web.R
 async def list_jobs(request: Request, query: OpenQuery) -> web.Response:
     """List the open jobs of a group in a stream.
 
-    These are the records that workers have reached and not finished: taken, delayed, or waiting
-    behind another record of their key.
+    These are the records that workers have reached and not finished: taken, delayed, or blocked by
+    an earlier record with the same key.
     """
     group, stream = request.names["group"], request.names["stream"]
     await reach_level(request, query)

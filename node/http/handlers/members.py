@@ -23,7 +23,7 @@ TIMEOUT_S: Final = 1.0
 
 class MemberQuery(Query, frozen=True, kw_only=True):
     since: Count = 0
-    """The time after which samples and events are wanted, ms since the Unix epoch."""
+    """Return only samples and events after this time, ms since the Unix epoch."""
 
 
 class MemberView(msgspec.Struct):
@@ -40,14 +40,14 @@ class MemberView(msgspec.Struct):
 async def get_member(request: Request, query: MemberQuery) -> web.Response:
     """Get one node's status, recent figures and log lines.
 
-    Any node answers, by asking the node that is named.
+    Any node accepts this request, and forwards it to the named node.
     """
     context, member = request.context, request.names["member"]
     cluster = context.live_replica().status.cluster()
     if member != context.config.id:
         return await _ask(request, member, cluster)
     samples = request.history.since(query.since)
-    # What is logged may name anything.
+    # Log lines may name any stream, group or token.
     events = LAST_LINES.since(query.since) if request.caller.may("admin") else []
     return answer(request, MemberView(member, cluster, samples, events))
 

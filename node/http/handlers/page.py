@@ -1,4 +1,4 @@
-"""The web page at `/`, and its files: those in `node/ui/`, served unchanged.
+"""The web UI at `/`, and its files from `node/ui/`, served unchanged.
 
 Everything comes from the node, so the page works without the internet. Its content security policy
 lets the browser load nothing else, and connect only to the nodes of this cluster.
@@ -48,7 +48,7 @@ async def get_page(request: Request) -> web.Response:
 
 
 async def get_reference(request: Request) -> web.Response:
-    """Serve `/docs`: the HTTP API to read and to try."""
+    """Serve `/docs`: the interactive HTTP API reference."""
     return await _page(request, "reference.html")
 
 

@@ -1,16 +1,16 @@
-"""Reads over HTTP: a page of records from an offset or a time on, waiting for them if asked to.
+"""Reads over HTTP: a page of records from an offset or a time, optionally waiting for them.
 
-With `Accept: application/vnd.cute.batch` the answer's body is the stored batches as they are, end
-to end, and headers say the rest:
+With `Accept: application/vnd.cute.batch` the response body is the stored batches, unchanged and
+concatenated, and headers carry the rest:
 
-    Cute-Offset, Cute-Next-Offset     the answer is the records of [offset, next offset): the first
-                                      batch may begin before it, the last one end behind it
+    Cute-Offset, Cute-Next-Offset     the response covers [offset, next offset): the first
+                                      batch may begin before it, the last one end after it
     Cute-Log-Start-Offset, Cute-High-Watermark, Cute-Lag-Ms, Cute-Stream-Id, Cute-Why
-    Cute-Index, Cute-Term             as in every answer
+    Cute-Index, Cute-Term             as in every response
 
-Batches are whole: the last one is that with the `limit`-th record, or the first if that alone is
-larger than `max_bytes`, which counts them as they are stored. Nothing in them is looked at, so
-`key` and `order=desc` are for JSON and msgpack.
+Batches are whole: the last one contains the `limit`-th record, or is the first one if that alone
+exceeds `max_bytes`, which counts stored bytes. They are not decoded, so `key` and `order=desc`
+require JSON or msgpack.
 """
 
 from __future__ import annotations
@@ -68,18 +68,18 @@ class RecordPage(msgspec.Struct, Generic[R]):
     why: Why | UnsetType
     """The reason that the page is empty; missing if it has records."""
     partitions: list[str] | UnsetType
-    """Names of the stream's partitions, if it has several. The records are from the one asked for.
-    """
+    """Names of the stream's partitions, if it has several. The records are from the requested
+    one."""
 
 
 async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse:
-    """Read records from an offset or a time on, or follow a stream.
+    """Read records from an offset or a time, or follow a stream.
 
-    Without `offset` and `timestamp` the read begins at the oldest record; the next one goes on at
-    `next_offset`. With `Accept: text/event-stream` or `application/x-ndjson` the answer stays open,
-    with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
-    `application/vnd.cute.batch` answers whole batches as they are stored, of which the records in
-    [`Cute-Offset`, `Cute-Next-Offset`) count.
+    Without `offset` and `timestamp` the read starts at the oldest record; the next read continues
+    at `next_offset`. With `Accept: text/event-stream` or `application/x-ndjson` the response stays
+    open, with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
+    `application/vnd.cute.batch` returns whole batches as they are stored; use only the records in
+    [`Cute-Offset`, `Cute-Next-Offset`).
     """
     name = request.names["stream"]
     _check(request, query)
@@ -98,7 +98,7 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
         page = await _page_or_wait(request, info, query, start)
     try:
         check_lag(query, page.result.lag_ms)
-        # Written out here: its bytes are counted until the client has them.
+        # Delivered here, so that its bytes count against the budget until they are sent.
         if prefers_batches(request):
             response = _as_batches(query, page)
             await deliver(request, response)
@@ -126,7 +126,7 @@ def _check(request: Request, query: ReadQuery) -> None:
 
 
 def _cost_us(request: Request, info: StreamInfo, query: ReadQuery) -> int:
-    """Estimate the processor time of answering the query with the records that exist now."""
+    """Estimate the CPU time of answering the query with the records that exist now."""
     if prefers_batches(request):
         return PAGE_US
     start, end = info.log_start_offset, info.high_watermark
@@ -148,7 +148,7 @@ async def _page_or_wait(request: Request, info: StreamInfo, query: ReadQuery, st
         while _may_come(page, query) and (left_ms := int((deadline - loop.time()) * 1000)) > 0:
             next_offset = page.next_offset
             context.answers.give_back(page.held_bytes)
-            del page  # not to hold it while the next one is waited for
+            del page  # do not hold it while waiting for the next one
             page = await read_page(
                 context,
                 info,

@@ -43,7 +43,7 @@ _HEADER_WEIGHT: Final = 32
 
 
 class JsonRecord(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """A record to append. Text goes as it is, other bytes as base64 in `key_b64` and `value_b64`. A
+    """A record to append. Text is sent as is, other bytes as base64 in `key_b64` and `value_b64`. A
     null value is a tombstone."""
 
     key: str | UnsetType | None = UNSET
@@ -82,7 +82,7 @@ class AppendBody(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     condition: Condition | UnsetType = msgspec.field(name="if", default=UNSET)
     """A condition; the append is refused unless it holds."""
     producer: Producer | UnsetType = UNSET
-    """The producer's stamp, with which the batch is appended once however often it is sent."""
+    """The producer's id, epoch and sequence, which make retries of the batch idempotent."""
 
 
 class JsonAppend(AppendBody, kw_only=True):
@@ -147,7 +147,7 @@ def _bytes(
 
 
 def _check_due(headers: Mapping[str, str], position: int) -> None:
-    """Refuse a `cute-not-before` header that is no valid time."""
+    """Refuse a `cute-not-before` header that is not a valid time."""
     name = due_header(headers)
     try:
         if name is not None:
@@ -195,7 +195,7 @@ def _text_bytes(came: msgspec.Raw, field: str) -> bytes:
     except msgspec.ValidationError as error:
         kind = str(error).rpartition("got ")[2].strip("`")
         raise invalid(field, f"expected bin, str or nil, got {kind}") from error
-    except (UnicodeDecodeError, msgspec.DecodeError) as error:  # the one up to msgspec 0.22
+    except (UnicodeDecodeError, msgspec.DecodeError) as error:  # the latter up to msgspec 0.22
         raise invalid(field, "is not UTF-8") from error
 
 
@@ -204,7 +204,7 @@ async def append_records(
 ) -> web.Response:
     """Append records, all or none.
 
-    A 200 means that the records are on the disks of a majority, at these offsets, for ever. To
+    A 200 means that the records are durable on a majority of nodes, and their offsets are final. To
     retry safely after an unknown outcome, send an `Idempotency-Key` or a producer's sequence: the
     records are appended once. `application/vnd.cute.batch` takes a batch that the client has
     packed.
@@ -316,7 +316,7 @@ def build_append(
 async def check_newest(
     context: Context, body: JsonAppend | MsgpackAppend, batch: Append, *, creates: bool = False
 ) -> None:
-    """Refuse timestamps in seconds, in JSON only: released clients send msgpack and must go on."""
+    """Refuse timestamps in seconds; JSON only, so released (msgpack) clients keep working."""
     newest = batch.max_timestamp or 0
     if isinstance(body, JsonAppend) and looks_like_seconds(newest):
         try:
@@ -341,7 +341,7 @@ def idempotency_key(request: Request) -> str | None:
 async def get_receipt(request: Request, query: Query) -> web.Response:
     """Get the receipt of an append by its `Idempotency-Key`.
 
-    The answer is linearizable on every node, so it settles an append whose outcome is unknown.
+    The response is linearizable on every node, so it resolves an append whose outcome is unknown.
     """
     name = request.names["stream"]
     key = checked_key(request.names["key"], "key")

@@ -33,7 +33,7 @@ from ..request import Request, partitions_of, reach_level
 from .reads import answered
 
 PAGE_BYTES_MAX: Final = 1 << 20
-"""Limit of a page's keys, values and headers; a single record may be larger."""
+"""Limit on a page's keys, values and headers; a single record may be larger."""
 _HELD_BYTES: Final = 2 * PAGE_BYTES_MAX
 
 
@@ -53,12 +53,12 @@ class SearchQuery(StreamQuery, frozen=True, kw_only=True):
     lt: str | UnsetType = UNSET
     """Find values below this one."""
     prefix: str | UnsetType = UNSET
-    """Find texts with this prefix."""
+    """Find strings with this prefix."""
     type: TermType = "auto"
     """Type of `eq`, `ge` and `lt`. `text`: literal text. `json`: a JSON value, so `4711` is a
     number and `"4711"` a text. `auto`: JSON on a `value:` index if it parses, else text."""
     limit: Annotated[int, Meta(ge=1, le=10_000)] = 500
-    """Most records to return."""
+    """Maximum number of records to return."""
     cursor: str | UnsetType = UNSET
     """The `cursor` of the previous page."""
     order: Literal["asc", "desc"] = "asc"
@@ -67,18 +67,18 @@ class SearchQuery(StreamQuery, frozen=True, kw_only=True):
 
 class QueryBody(msgspec.Struct, forbid_unknown_fields=True):
     any: Items
-    """The query: a record matches if it meets all terms of any of these lists. `[[]]` matches all.
-    """
+    """The query: a record matches if it matches all terms of any of these lists. `[[]]` matches
+    all."""
     after: After | UnsetType | None = UNSET
     """Find only records after this offset; refused if some of those were trimmed. Without it, all
-    records that are kept count."""
+    retained records are searched."""
     from_time: Count | str | UnsetType = UNSET
     """Find only records with this timestamp or a later one. In ms since the Unix epoch, or as text:
     `2026-01-31T12:00:00Z`, `-10m`."""
     to_time: Count | str | UnsetType = UNSET
     """Find only records with an earlier timestamp than this."""
     limit: Annotated[int, Meta(ge=1, le=10_000)] | UnsetType = UNSET
-    """Most records to return; by default 500."""
+    """Maximum number of records to return; by default 500."""
     cursor: str | UnsetType | None = UNSET
     """The `cursor` of the previous page; the other fields stay the same."""
     order: Literal["asc", "desc"] | UnsetType = UNSET
@@ -100,8 +100,8 @@ class SearchPage(msgspec.Struct, Generic[R]):
     """The cursor of the next page, valid on any node; null at the end. A short or empty page may
     still have one."""
     coverage: float
-    """Share of the stream that the secondary index covers on this node, 0 to 1; of several, the
-    least."""
+    """Share of the stream that the secondary index covers on this node, 0 to 1; with several
+    indexes, the minimum."""
     log_start_offset: int
     high_watermark: int
     index: int
@@ -111,7 +111,7 @@ class SearchPage(msgspec.Struct, Generic[R]):
     """The types that `eq`, `ge` and `lt` were read as: `text`, `number`, `boolean` or `null`.
     Empty in a search by query."""
     partitions: list[str] | UnsetType
-    """Names of the stream's partitions, if it has several. Only the one asked for is searched."""
+    """Names of the stream's partitions, if it has several. Only the requested one is searched."""
 
 
 async def search_records(request: Request, query: SearchQuery) -> web.StreamResponse:
@@ -144,8 +144,9 @@ async def search_by_query(
 ) -> web.StreamResponse:
     """Find the records that match a query, in order of offset.
 
-    All pages show the stream at one moment. Their `high_watermark` less one is the `after` of a
-    condition `no_match` with the same `any`, which holds as long as the result is still whole.
+    All pages show the same snapshot of the stream. Use their `high_watermark` minus one as the
+    `after` of a `no_match` condition with the same `any`: it holds as long as the result is still
+    complete.
     """
     name, context = request.names["stream"], request.context
     items, cursor = items_of(body.any, "any"), body.cursor or None
@@ -159,7 +160,7 @@ async def search_by_query(
         body.order == "desc",
     )
     if asked.after is not None and asked.after >= info.high_watermark:
-        await before_refusing(context)  # or the answer's `high_watermark` would lie before `after`
+        await before_refusing(context)  # else `high_watermark` could be below `after`
     search = partial(
         context.live_replica().indexes.query,
         name,
@@ -190,7 +191,7 @@ async def _answer_page(
             result = await search()
         check_lag(query, result.lag_ms)
         body = await _describe(request, request.names["stream"], result)
-        # Written out here: its bytes are counted until the client has them.
+        # Delivered here, so that its bytes count against the budget until they are sent.
         response = await deliver_records(request, body, _HELD_BYTES, size=_size_of(result.records))
     finally:
         context.answers.give_back(_HELD_BYTES)
@@ -198,7 +199,7 @@ async def _answer_page(
 
 
 async def _reach(request: Request, query: StreamQuery, cursor: str | None) -> None:
-    """Wait until this node is as fresh as the query wants, and as the cursor's page was."""
+    """Wait until this node is as fresh as the query requires, and as the cursor's page was."""
     if cursor is not None:
         shown = request.context.live_replica().indexes.cursor_index(cursor)
         after = shown if isinstance(query.after, UnsetType) else max(shown, query.after)

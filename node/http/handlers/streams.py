@@ -48,7 +48,7 @@ class TrimBody(msgspec.Struct, forbid_unknown_fields=True):
 class Trimmed(msgspec.Struct):
     log_start_offset: int
     partitions: list[str] | msgspec.UnsetType
-    """Names of the stream's partitions, if it has several. Only the one asked for is trimmed."""
+    """Names of the stream's partitions, if it has several. Only the requested one is trimmed."""
 
 
 class Streams(msgspec.Struct):
@@ -59,7 +59,7 @@ class Streams(msgspec.Struct):
 async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> web.Response:
     """Create a stream, unless it exists.
 
-    A repeat answers 200, even after the stream was altered: each setting may have its original or
+    A retry returns 200, even after the stream was altered: each setting may have its original or
     its current value. Other values are refused; `PATCH` changes them.
     """
     given = {} if isinstance(body.config, msgspec.UnsetType) else body.config
@@ -70,7 +70,7 @@ async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> w
     except StreamConfigError as error:
         raise _refusal(error) from error
     if config.get("immutable"):
-        # Nobody can take that back, so it is no setting for everyone who may create streams.
+        # This is irreversible, so permission to create streams is not enough.
         request.caller.check("admin")
     replica, name = request.context.live_replica(), request.names["stream"]
     count = None if isinstance(body.partitions, msgspec.UnsetType) else body.partitions
@@ -96,7 +96,7 @@ async def put_stream(request: Request, query: WriteQuery, body: StreamBody) -> w
 def _differences(
     wanted: StreamConfig, config: StreamConfig, first_config: StreamConfig | None
 ) -> dict[str, Difference]:
-    """Return the settings whose wanted value is neither the current nor the original one."""
+    """Return the settings whose requested value is neither the current nor the original one."""
     there = whole_stream_config(config)
     first = there if first_config is None else whole_stream_config(first_config)
     return {
@@ -135,9 +135,9 @@ def _refusal(error: StreamConfigError) -> Problem:
 
 
 async def trim_stream(request: Request, query: WriteQuery, body: TrimBody) -> web.Response:
-    """Remove the oldest records of a stream, for ever.
+    """Permanently remove the oldest records of a stream.
 
-    They are gone for readers at once, on all nodes.
+    They become unreadable immediately, on all nodes.
     """
     replica = request.context.live_replica()
     start = await replica.writes.trim(

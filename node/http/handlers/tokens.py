@@ -32,9 +32,10 @@ class QuotaBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """A token's rate limits, on each node."""
 
     bytes_per_s: PerSecond | None = None
-    """Bytes a second of bodies, answers and followed records, in and out; null: no limit."""
+    """Bytes per second of request bodies, responses and followed records, in and out; null: no
+    limit."""
     requests_per_s: PerSecond | None = None
-    """Requests a second; null: no limit."""
+    """Requests per second; null: no limit."""
 
 
 class TokenBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -81,7 +82,7 @@ class Tokens(msgspec.Struct):
 async def create_token(request: Request, query: WriteQuery, body: TokenBody) -> web.Response:
     """Create a token, and show its secret this once.
 
-    If the answer is lost, so is the secret: revoke the token and create another.
+    If the response is lost, so is the secret: revoke the token and create another.
     """
     if not _NAME.fullmatch(body.name) or body.name in OWN_NAMES:
         raise invalid(

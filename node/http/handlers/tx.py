@@ -1,4 +1,4 @@
-"""Transactions: appends, commits and jobs that happen all or not at all."""
+"""Transactions: appends, commits and jobs that are applied atomically."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from .records import (
 )
 
 PARTS_MAX: Final = 100
-"""Limit of a transaction's appends, of its commits, and of its groups of jobs."""
+"""Limit on a transaction's appends, of its commits, and of its groups of jobs."""
 
 
 class JsonPart(JsonAppend, kw_only=True):
@@ -59,7 +59,7 @@ class JobsPart(msgspec.Struct, forbid_unknown_fields=True):
     group: str
     stream: str
     lease: Count
-    """The `lease` of the answer that brought the jobs."""
+    """The `lease` of the response that delivered the jobs."""
     offsets: Annotated[list[Count], Meta(max_length=10_000)]
     """Offsets of the jobs' records."""
 
@@ -157,7 +157,7 @@ def _commits_of(parts: Sequence[CommitPart]) -> list[OffsetCommit]:
 
 @contextmanager
 def _blamed_on(part: str, at: int) -> Iterator[None]:
-    """Have a refusal name the part it is about, as the state machine's refusals do."""
+    """Make a refusal name the part that caused it, as the state machine's refusals do."""
     try:
         yield
     except Problem as problem:

@@ -1,15 +1,15 @@
 """Authentication and authorization: the one place that decides them, for every protocol.
 
-Clients show a token. The *root token* is the first one: all nodes have it in a file, and its holder
-may do everything. The others are in the replicated state, and have a role:
+Clients present a token. The *root token* is the first one: all nodes have it in a file, and it has
+all permissions. The others are in the replicated state, and have a role:
 
     read    reads, searches, subscriptions, positions of groups, of what the token's patterns name
     write   also appends, commits, leases, and creating streams that match
-    admin   everything, and alone the system's streams, whose names begin with _
+    admin   everything, including the system streams, whose names begin with _
 
-Without a root token a node is *open*: whoever reaches it is an admin. While a root token is being
-replaced there are two, equally good. Each node judges for itself: it forwards requests with the
-token they came with.
+Without a root token a node is *open*: anyone who reaches it is an admin. During rotation there are
+two root tokens, both valid. Each node checks tokens itself: it forwards requests with their
+original token.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ class Access:
     """One node's look-up of callers by token."""
 
     def __init__(self, roots: Sequence[str], replica: Callable[[], Replica]) -> None:
-        """Start with the root tokens `roots`. `replica` raises while the node cannot answer."""
+        """Start with the root tokens `roots`. `replica` raises while the node is not ready."""
         self.is_open = not roots
         self._roots: dict[bytes, Caller] = {}
         self._replica = replica
@@ -247,6 +247,6 @@ def root_tokens(config: NodeConfig) -> list[str]:
 
 
 def _is_named(names: re.Pattern[str], name: str) -> bool:
-    if is_order(name):  # a token's pattern that matches a pattern's text matches all that it does
+    if is_order(name):  # matching a pattern's text implies matching all that the pattern does
         return all(_is_named(names, each) for each in name[1:].split(","))
     return not name.startswith("_") and names.match(whole_of(name)) is not None

@@ -1,8 +1,8 @@
-"""The stream `_audit`: who did which administrative act, when, from where, with what outcome.
+"""The stream `_audit`: who did which administrative action, when, from where, and its outcome.
 
-The leader records an act once its outcome is known, and then answers; a slow write goes on in the
-background. The node's log has a line for each act, whatever becomes of the record. Nodes without a
-root token record nothing, since they do not know their callers.
+The leader records an action once its outcome is known, and then responds; a slow write continues in
+the background. The node's log has a line for each action, even if the record is lost. Nodes without
+a root token record nothing, since they do not know their callers.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ AUDIT: Final = "_audit"
 _CONFIG: Final = {"retention.ms": 730 * 86_400_000}
 """Retention by age alone, so that nobody can push a record out by causing others."""
 BODY_BYTES_MAX: Final = 64 * KiB
-"""Largest body recorded, more than any act needs; a larger one is recorded as too large."""
+"""Largest body recorded, more than any action needs; a larger one is recorded as too large."""
 QUIET_S: Final = 10.0
-"""Least time between two records of the same refusal."""
+"""Minimum time between two records of the same refusal."""
 COPY_S: Final = 300.0
 """Longest pause between a token's requests that still belong to one copy of the data."""
 ANSWER_S: Final = 0.5
-"""Longest time that an answer waits for its audit record."""
+"""Maximum time that a response waits for its audit record."""
 TRIES_S: Final = 10.0
 _TRY_S: Final = 2.0
 _PAUSE_S: Final = 0.1
@@ -45,7 +45,7 @@ class Act(msgspec.Struct, frozen=True):
     """A record of the stream `_audit`, stored as JSON."""
 
     at: int
-    """Time of the act, ms since the Unix epoch."""
+    """Time of the action, ms since the Unix epoch."""
     who: str
     """The token's name."""
     address: str
@@ -54,10 +54,10 @@ class Act(msgspec.Struct, frozen=True):
     """Method and path; or `Kafka` and the request's name."""
     body: object
     outcome: str
-    """`done`, an error's code, or `begun` for the first of an act's two records."""
+    """`done`, an error's code, or `begun` for the first of an action's two records."""
     request_id: str
     node: str
-    """Id of the node that recorded the act."""
+    """Id of the node that recorded the action."""
 
 
 class Audit:
@@ -65,7 +65,7 @@ class Audit:
 
     def __init__(self) -> None:
         self.lost = 0
-        """Count of acts that are in the node's log only."""
+        """Count of audit events that are only in the node's log."""
         self._under_way: set[asyncio.Task[None]] = set()
         self._refused: dict[tuple[str, str], float] = {}
         """Time of the last recorded refusal, by caller and kind."""
@@ -92,7 +92,7 @@ class Audit:
         self._copied[who] = now
 
     async def note(self, replica: Replica, act: Act) -> None:
-        """Record an act; return when that is done, or after `ANSWER_S`."""
+        """Record an audit event; return when that is done, or after `ANSWER_S`."""
         if len(self._under_way) >= _UNDER_WAY_MAX:
             self._lose(act, "too many audit writes in flight")
             return

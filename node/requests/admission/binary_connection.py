@@ -13,10 +13,11 @@ from .context import Context
 from .slot import ConnectionSlot
 
 HEAD_BYTES_MAX: Final = 64 * KiB
-"""Room in a request beyond `body_bytes_max`, and the whole limit until the client authenticates."""
+"""Allowance per request beyond `body_bytes_max`; the whole limit until authentication."""
 WRITE_BUFFER_BYTES: Final = 256 * KiB
 WATCH_S: Final = 30.0
-"""Interval of the watchdog, which closes a connection whose request or answer made no progress."""
+"""Interval of the watchdog, which closes a connection whose request or response made no
+progress."""
 IDLE_S: Final = 600.0
 """Time without a request after which a connection is closed."""
 

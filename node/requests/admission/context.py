@@ -31,11 +31,11 @@ from .turns import Turns
 
 _REQUEST_ID = re.compile(r"[A-Za-z0-9._-]{1,64}", re.ASCII)
 VITALS_S: Final = 0.02
-"""Processor time above which computed vitals are cached."""
+"""CPU time above which computed vitals are cached."""
 
 
 class Budget:
-    """Bytes that may be held at a time for one purpose; more is refused, never queued."""
+    """A memory budget for one purpose; requests beyond it are refused, never queued."""
 
     def __init__(self, what: str, bytes_max: int) -> None:
         self._what = what
@@ -45,8 +45,8 @@ class Budget:
     def take(self, count: int, size: int = 0) -> None:
         """Count `count` bytes; raise Problem `throttled`, counting nothing, if they do not fit.
 
-        They are part of something of `size` bytes. Large things must leave some room for small
-        ones, so that slow large ones keep nobody out.
+        They are part of an allocation of `size` bytes. Large allocations must leave room for small
+        ones, so that slow large requests cannot starve the others.
         """
         room = max(0, min(size, self.bytes_max - size) // 4)
         if self.taken + count + room > self.bytes_max:
@@ -76,13 +76,18 @@ class Poll(NamedTuple):
 
 
 class Context:
-    """The shared state, for as long as the server lives; `replica` is None during recovery."""
+    """State shared by all requests of all protocols, for as long as the server runs.
+
+    Owns the settings, access control, audit writer, memory budgets, and the registers of
+    connections, in-flight requests and waiting reads. `replica` is None during recovery. Every
+    `begin` needs an `end`, and bytes taken from a budget must be released.
+    """
 
     def __init__(self, config: NodeConfig) -> None:
         """Load the files that the settings name. Raises ConfigError."""
         self.config = config
         self.needs_restart_for: list[str] = []
-        """Names of settings that were changed since the start and wait for a restart."""
+        """Names of settings that were changed since startup and require a restart."""
         self.access = Access(root_tokens(config), self.live_replica)
         self.audit = Audit()
         self.leases = HeldLeases(self.live_replica)
@@ -98,7 +103,7 @@ class Context:
         self.bodies = Budget("request bodies", config.bodies_bytes_max)
         self.answers = Budget("responses", config.answers_bytes_max)
         self.retrying = asyncio.Lock()
-        """The lock that lets open reads retry one at a time while the answer budget is full."""
+        """The lock that lets open reads retry one at a time while the response budget is full."""
         self.under_way = 0
         """Count of requests being answered, waiting reads included."""
         self._idle: asyncio.Future[None] | None = None
@@ -142,12 +147,12 @@ class Context:
 
     @property
     def append_bytes_max(self) -> int:
-        """Limit of the packed records of one append or transaction."""
+        """Limit on the packed records of one append or transaction."""
         return APPEND_BYTES if self.replica is None else self.replica.writes.append_bytes_max
 
     @property
     def body_bytes_max(self) -> int:
-        """Limit of a request body: the setting, which rises with `append_bytes_max`."""
+        """Limit on a request body: the setting, which rises with `append_bytes_max`."""
         given = self.config.body_bytes_max
         risen = given * self.append_bytes_max // APPEND_BYTES
         return max(given, min(risen, self.bodies.bytes_max * 3 // 4))  # room for small bodies
@@ -215,7 +220,7 @@ class Context:
         return f"{self._prefix}-{next(self._numbers):x}"
 
     def begin(self) -> None:
-        """Count one request as under way, until `end`."""
+        """Count one request as in flight, until `end`."""
         self.under_way += 1
 
     def end(self) -> None:
@@ -224,7 +229,7 @@ class Context:
             self._idle.set_result(None)
 
     async def wait_idle(self) -> None:
-        """Wait until no request is under way."""
+        """Wait until no request is in flight."""
         if self.under_way:
             self._idle = asyncio.get_running_loop().create_future()
             await self._idle
@@ -234,8 +239,8 @@ class Context:
         """Register the one waiting read of a client's connection.
 
         Losing the connection cancels the read. It ends with `shutting_down` when the node stops,
-        and with `unauthenticated` when the caller's token ends. Raises Problem `throttled` if too
-        many reads wait.
+        and with `unauthenticated` when the caller's token expires or is revoked. Raises Problem
+        `throttled` if too many reads wait.
         """
         task = asyncio.current_task()
         assert task is not None
@@ -261,14 +266,14 @@ class Context:
             poll.task.cancel()
 
     def end_of(self, caller: Caller) -> Problem | None:
-        """Return the problem that ends this caller's open reads now; None if they go on."""
+        """Return the problem that ends this caller's open reads now; None if they may continue."""
         try:
             self.check_stopping()
             self.access.check_good(caller)
         except Problem as problem:
             return problem
         except NotReady:
-            pass  # it will be known soon, and nothing is shown before
+            pass  # it will be known soon, and no data is sent until then
         return None
 
     def check_tokens(self) -> None:

@@ -31,7 +31,7 @@ class HeldLeases:
     def __init__(self, live_replica: Callable[[], Replica]) -> None:
         self._live_replica = live_replica
         self._newest: WeakValueDictionary[Lease, _Asked] = WeakValueDictionary()
-        """The newest request for each lease, while it is under way or may still end the lease."""
+        """The newest request for each lease, while it is in flight or may still end the lease."""
         self._ending: set[asyncio.Task[None]] = set()
 
     @contextlib.contextmanager
@@ -57,7 +57,7 @@ class HeldLeases:
         if self._newest.get(lease) is not request:
             return
         group, stream, member = lease
-        with contextlib.suppress(ReplicationError, Problem):  # then it ends by its time
+        with contextlib.suppress(ReplicationError, Problem):  # then it expires normally
             groups = self._live_replica().groups
             held = groups.position(group, stream).lease
             if held is not None and held.member == member:

@@ -13,11 +13,11 @@ FIRST_REQUEST_TIMEOUT_S: Final = 30.0
 
 
 class ConnectionSlot:
-    """One connection's place among the open ones.
+    """One connection's slot among the open connections.
 
-    Beyond `connections_max`, the connection is closed that has kept the node waiting longest: for a
-    request, the rest of a body, or room for an answer. If the node waits for none, the new client
-    is told that there are too many; beyond twice the limit it is cut off. A low limit of open files
+    Beyond `connections_max`, the node closes the connection that has kept it waiting longest: for a
+    request, the rest of a body, or room for a response. If it waits for none, the new client gets a
+    too-many-connections error; beyond twice the limit it is disconnected. A low open file limit
     lowers both bounds.
     """
 

@@ -24,7 +24,7 @@ class Traffic:
         """Durations of all `APPENDS` together."""
 
     def count_answer(self, route: tuple[str, str], status: int | None) -> None:
-        """Count one answer; `status` is None if the client left before it."""
+        """Count one response; `status` is None if the client left before it."""
         key = (*route, "gone" if status is None else f"{status // 100}xx")
         self.requests[key] = self.requests.get(key, 0) + 1
 

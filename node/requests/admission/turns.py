@@ -1,13 +1,14 @@
-"""Fair scheduling of requests: they take turns, and between two turns the node does its own work.
+"""Fair scheduling of requests in time slices (turns); between two, the node does its own work.
 
-One event loop runs all of a node. It runs whatever is due before it polls for messages again, and a
-thousand requests that come together are due together: Raft's messages would wait for all of them.
+One event loop runs the whole node. It runs all ready callbacks before it polls for messages again,
+and a thousand requests that arrive together are ready together: Raft's messages would wait for all
+of them.
 
 So a few are released at a time, and the others wait. A cheap request comes before an expensive one,
 unless that has waited long; and a client that was idle comes before clients that are always busy. A
 connection has one waiting request, however many it sends.
 
-Costs are estimates, in microseconds of processor time.
+Costs are estimates, in microseconds of CPU time.
 """
 
 from __future__ import annotations
@@ -24,11 +25,11 @@ REQUEST_US: Final = 100
 _KIB_US: Final = 50
 """Cost of decoding or encoding a KiB of records: 60 if they are tiny, 2 if they are large."""
 DEBT_US_MAX: Final = 20_000
-"""Limit of the debt that an overlong turn leaves, and so of the wait that it causes."""
+"""Limit on the debt that an overlong turn leaves, and so of the wait that it causes."""
 PAGE_US: Final = 500
 """Cost of reading a page of few records."""
 _RECORD_US: Final = 3
-"""Cost of decoding a record and putting it into an answer."""
+"""Cost of decoding a record and putting it into a response."""
 
 
 def bytes_us(size: int) -> int:
@@ -65,7 +66,7 @@ class Turns:
 
     @property
     def is_over(self) -> bool:
-        """Whether a request that came now would have to wait."""
+        """Whether a request that arrived now would have to wait."""
         return self._left_us <= 0
 
     @property
@@ -97,7 +98,7 @@ class Turns:
         while self._waiting and self._left_us > 0:
             until_us, _, cost_us, turn = heappop(self._waiting)
             if not turn.done():
-                # Those with credit move the clock on, too, or others would wait for ever.
+                # Clients with credit advance the clock too, or the others would starve.
                 slowly_us = self._clock_us + cost_us / (2 * len(self._waiting) + 2)
                 self._clock_us = max(slowly_us, until_us - cost_us)
                 self._left_us = max(self._left_us - cost_us, -DEBT_US_MAX)

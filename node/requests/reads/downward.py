@@ -1,10 +1,10 @@
-"""A page that is read downward: the records below an offset, the newest first.
+"""Descending reads: the records below an offset, newest first.
 
-`order=desc` turns a range around and nothing else: upward a read has the records of
-[offset, until), downward those of [until, offset). So the `next_offset` of a page is where the next
-one begins in both, an end that comes out twice is never skipped or shown twice, and whoever goes on
-until a page is empty has seen all. A time stands for the offset of its first record: upward a read
-begins there, downward it ends there.
+`order=desc` only reverses a range: an ascending read returns the records of [offset, until), a
+descending one those of [until, offset). So in both directions a page's `next_offset` is where the
+next page starts, no record at a page boundary is skipped or repeated, and a client that continues
+until a page is empty has seen everything. A time stands for the offset of its first record: an
+ascending read starts there, a descending one ends there.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from .pages import Page, first_offset, hold, offset_at, page_by_index, take_batc
 async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
     """Return a page of about `max_bytes` scanned bytes, downward from the query's start.
 
-    The caller gives back the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
+    The caller releases the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
     raises.
     """
     replica = context.live_replica()
@@ -45,7 +45,7 @@ async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -
     offsets = range(max(replica.reads.find(info.name).log_start_offset, query.until or 0), start)
     if (page := await page_by_index(context, info, query, offsets, query.max_bytes)) is not None:
         return page
-    # Of the stream as it is; none of its batches.
+    # Only the stream's current state; none of its batches.
     result = await replica.reads.read(
         info.name, info.high_watermark, bytes_max=1, stream_id=info.id
     )

@@ -26,11 +26,11 @@ from ..queries import LevelQuery
 T = TypeVar("T")
 
 LEVEL_TIMEOUT_S: Final = 5.0
-"""Longest wait for a Raft index or a read barrier before a read is refused."""
+"""Maximum wait for a Raft index or a read barrier before a read is refused."""
 
 _SECOND_LOOK_S: Final = 1.0
 _START_S: Final = 1.0
-"""Longest wait of a request at a node that has not caught up since it started."""
+"""Maximum wait of a request at a node that has not caught up since it started."""
 _POLL_S: Final = 0.02
 _DOUBT_S: Final = 0.5
 """Wait for a Raft index after which the leader is asked whether it exists at all."""
@@ -87,7 +87,7 @@ async def caller_of(context: Context, secret: str | None) -> Caller:
 
 
 def check_lag(query: LevelQuery, lag_ms: int) -> None:
-    """Raise TooStale if `lag_ms` is more than a bounded read takes."""
+    """Raise TooStale if `lag_ms` exceeds the bound of a bounded read."""
     if query.consistency != "bounded" or isinstance(query.max_lag_ms, UnsetType):
         return
     if lag_ms > query.max_lag_ms:
@@ -124,7 +124,7 @@ async def before_refusing(context: Context) -> None:
     """Catch up with the leader, so that a follower refuses only what exists nowhere.
 
     A client that has just created a stream on another node would otherwise be told that it does not
-    exist. Without a leader, local state has to do.
+    exist. Without a leader, local state is used.
     """
     replica = context.live_replica()
     if not replica.status.is_leader:

@@ -1,7 +1,7 @@
-"""Pages of the one order: the records of a range of Raft entries, from many streams.
+"""Pages of the global order: the records of a range of Raft entries, from many streams.
 
-A page ends between two entries, so one number says where the next begins. Only an entry that is too
-large for memory is cut, for a reader that is prepared for that.
+A page ends between two entries, so one number says where the next starts. Only an entry that is too
+large for memory is split, and only for a reader that sends `within`.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from ..queries import INTEGER_MAX
 from .log_query import LogQuery, time_of
 
 STREAMS_MAX: Final = 5_000
-"""Streams that one read may match."""
+"""Maximum number of streams that one read may match."""
 ENTRY_BYTES_MAX = 32 * MiB
 """Bytes of one entry's records from which a page ends in the middle of it."""
 _RECORD_BYTES: Final = 200
@@ -63,7 +63,7 @@ class Range(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """The wanted records of one part."""
+    """The matching records of one part."""
 
     part: Part
     records: list[StoredRecord]
@@ -74,7 +74,7 @@ class Piece(NamedTuple):
 
 @dataclass(slots=True)
 class LogPage:
-    """The result of one read of the one order."""
+    """The result of one read of the global order."""
 
     applied_index: int
     streams: int
@@ -83,9 +83,9 @@ class LogPage:
     count: int = 0
     """Number of records in the pieces."""
     next: int = 0
-    """The next page's `after`; downwards its `until`."""
+    """The next page's `after`; in a descending read, its `until`."""
     within: Place | None = None
-    """The place at which the page ends, if that is in the middle of an entry."""
+    """The position at which the page ends, if that is in the middle of an entry."""
     has_more: bool = False
     """True if the page ends before its range does, as far as that is applied."""
     gaps: list[LogGap] = field(default_factory=list)
@@ -157,7 +157,7 @@ async def read_log_page(
 ) -> LogPage:
     """Return the first page of `wanted`, without its gaps; `as_bodies` leaves whole batches packed.
 
-    The caller gives back the page's `held_bytes`. Raises Problem, NotReady, Unreadable.
+    The caller releases the page's `held_bytes`. Raises Problem, NotReady, Unreadable.
     """
     while True:
         streams = streams_of(context, caller, query)
@@ -188,7 +188,11 @@ async def gaps_of(context: Context, caller: Caller, query: LogQuery, wanted: Ran
 
 
 class _Filling:
-    """The filling of one page."""
+    """The builder of one page of the global order.
+
+    Owns the decoded batches and accounts for the page's memory in the response budget. The page
+    ends between entries, unless an entry is too large and the reader has sent `within`.
+    """
 
     def __init__(self, context: Context, query: LogQuery, page: LogPage, as_bodies: bool) -> None:
         self._context = context
@@ -202,7 +206,7 @@ class _Filling:
         self._taken_bytes = 0
         """Memory that the page's records take."""
         self._decoded: dict[int, tuple[Batch, list[StoredRecord]]] = {}
-        """The batch that was last taken apart, by stream id."""
+        """The most recently decoded batch, by stream id."""
         self._decoded_bytes = 0
         self._share = Share()
         self._worked_us = 0
@@ -220,7 +224,7 @@ class _Filling:
         size = self._expected_bytes(streams)
         merge = await order.merge(streams, place, last, bytes_max=size, is_down=is_down)
         done = await self._fill(merge, last)
-        # The reader chooses its `within` freely, and all readers share what is remembered.
+        # `within` is client input, and the remembered merge is shared by all readers.
         if page.within is None and wanted.within is None:
             order.remember(merge, done, is_down=is_down)
         page.next = done - 1 if is_down else done
@@ -239,7 +243,7 @@ class _Filling:
         return min(self._query.max_bytes, self._query.limit * size // max(1, count))
 
     async def _fill(self, merge: Merge, last: int) -> int:
-        """Take parts until the page is full, and return the last entry that it has whole."""
+        """Take parts until the page is full, and return the last entry that it has completely."""
         page, limit, bytes_max = self._page, self._query.limit, self._query.max_bytes
         done = entry = None
         whole = 0, 0, 0
@@ -269,7 +273,7 @@ class _Filling:
         return last
 
     def _cut(self, part: Part) -> int:
-        """End the page in front of `part`, and return the entry that comes before its own."""
+        """End the page before `part`, and return the entry that precedes that part's entry."""
         if isinstance(self._query.within, UnsetType):
             detail = f"entry {part.index} has too many records for one page: add within= to the"
             raise invalid("within", f"{detail} request, and continue with each response's `within`")
@@ -324,9 +328,9 @@ class _Filling:
         return records[first : bisect_left(records, part.end, first, key=_offset_of)]
 
     async def _account(self, merge: Merge) -> None:
-        """Count memory against the budget, and let others have their turn. Problem `throttled`."""
+        """Count memory against the budget, and yield to other requests. Raises `throttled`."""
         page = self._page
-        # A page counts as the smallest budget at most, or the largest batch could never be read.
+        # Cap a page at the smallest budget, or the largest batch could never be read.
         held = min(self._taken_bytes + self._decoded_bytes + merge.held_bytes, BATCH_BYTES_MAX)
         if (more := held - page.held_bytes) > _UNCOUNTED_BYTES:
             self._context.answers.take(more, more)

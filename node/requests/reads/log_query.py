@@ -1,4 +1,4 @@
-"""The parameters of a read of the one order."""
+"""The parameters of a read of the global order."""
 
 from __future__ import annotations
 
@@ -27,11 +27,11 @@ _ESCAPED: Final = re.compile(r"\\([\\,])")
 
 class LogQuery(LevelQuery, frozen=True, kw_only=True):
     streams: str = "*"
-    """Names and patterns, separated by commas: `orders-*,stock`. Partitions go with their stream.
-    """
+    """Names and patterns, separated by commas: `orders-*,stock`. A stream's name includes its
+    partitions."""
     after: Count = 0
-    """Read the entries behind this Raft index: the `next` of the page before. 0 means all that is
-    kept. The node waits until it has applied this entry."""
+    """Read the entries after this Raft index: the `next` of the previous page. 0 means all retained
+    entries. The node waits until it has applied this entry."""
     until: Count | str | UnsetType = UNSET
     """End with this entry; with `order=desc` begin with it. A time, in ms or as text, stands for
     the last entry before a record of that time or later."""
@@ -39,25 +39,27 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
     """Leave out the entries before the first record at or after this time. In ms since the Unix
     epoch, or as text: `2026-01-31T12:00:00Z`, `-10m`."""
     from_time: Count | str | UnsetType = UNSET
-    """Return only records with this time or a later one, wherever they are; as `timestamp`."""
+    """Return only records with this time or a later one, anywhere in the range; same format as
+    `timestamp`."""
     to_time: Count | str | UnsetType = UNSET
-    """Return only records with an earlier time, wherever they are: the whole range is scanned."""
+    """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records. With `desc` the newest come first, and `next` is the next `until`."""
     limit: Annotated[int, Meta(ge=1, le=100_000)] = 500
-    """Most records to return. Pages end between entries, so a first entry with more comes whole."""
+    """Maximum number of records to return. Pages end between entries, so a first entry with more
+    records is returned whole."""
     max_bytes: Annotated[int, Meta(ge=1, le=8 << 20)] = 1 << 20
-    """Bytes after which the scan ends, with the entry that it has reached."""
+    """Bytes after which the scan stops, at the end of the current entry."""
     wait_ms: Annotated[int, Meta(ge=0, le=60_000)] = 0
     """Time to wait for a record at the end of the order, in ms."""
     key: str | UnsetType = UNSET
     """Return only records with this key."""
     headers: dict[str, str] = msgspec.field(name="header.NAME", default_factory=dict)
-    """Return only records whose header NAME has one of these values: `header.type=Paid,Sent`. A
-    comma or a backslash in a value has a backslash before it. Several names must all match."""
+    """Return only records whose header NAME has one of these values: `header.type=Paid,Sent`.
+    Escape a comma or a backslash in a value with a backslash. Several names must all match."""
     within: str | UnsetType = UNSET
-    """The `within` of the page before, to go on in the middle of an entry. Empty: the reader is
-    prepared for a page that ends there, which it does only in an entry of more than 32 MiB."""
+    """The `within` of the previous page, to continue in the middle of an entry. An empty value
+    allows a page to end there, which happens only in an entry of more than 32 MiB."""
     min_index: Count = 0
     """Wait until this node has applied this Raft index, as `after` does in other reads."""
 
@@ -71,7 +73,7 @@ class LogQuery(LevelQuery, frozen=True, kw_only=True):
             raise invalid("header.", "expected a header name after the dot")
         for name in ("from_time", "to_time"):
             if (moment := getattr(self, name)) is not UNSET:
-                # Fixed here, or `-10m` would move on while events are sent.
+                # Resolved here, or `-10m` would keep advancing while events are sent.
                 msgspec.structs.force_setattr(self, name, time_of(name, moment))
 
     @property

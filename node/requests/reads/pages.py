@@ -1,6 +1,6 @@
-"""Pages of records, the answers to reads: what a query wants from an offset upward.
+"""Pages of records for ascending reads from an offset.
 
-`downward.py` reads pages the other way.
+`downward.py` handles descending reads.
 """
 
 from __future__ import annotations
@@ -131,10 +131,10 @@ async def read_page(
 ) -> Page:
     """Return a page of about `bytes_max` bytes from `first` on; at the end wait up to `wait_ms`.
 
-    Bytes count unpacked, since little compressed data can be very much. With `as_batches` only
+    Uncompressed bytes are counted, since compressed data can expand greatly. With `as_batches` only
     Kafka's batches are unpacked, and the others count as stored.
 
-    The caller gives back the page's `held_bytes`. Raises StreamReplaced if the name of `stream`
+    The caller releases the page's `held_bytes`. Raises StreamReplaced if the name of `stream`
     belongs to another one by now, Problem `throttled`, and what `Reads.read` raises.
     """
     replica, start = context.live_replica(), first
@@ -195,7 +195,7 @@ def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int
 
 
 def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
-    """Return whether the estimate fell short, so that wanted records lie behind the result."""
+    """Return whether the estimate was too low, so that requested records follow the result."""
     batches = result.batches
     if not batches or batches[-1].next_offset >= min(result.high_watermark, end_offset(query)):
         return False
@@ -204,7 +204,7 @@ def _may_have_more(result: ReadResult, query: ReadQuery, start: int) -> bool:
 
 def hold(context: Context, page: Page, size: int) -> None:
     """Count `size` bytes more that the page holds. Raises Problem `throttled`."""
-    # A page counts as the smallest budget at most, or the largest batch could never be read.
+    # Cap a page at the smallest budget, or the largest batch could never be read.
     size = min(size, BATCH_BYTES_MAX - page.held_bytes)
     context.answers.take(size, size)
     page.held_bytes += size
@@ -307,8 +307,8 @@ def take_records(
 ) -> bool:
     """Add the records that have the query's key to the page; return False once it is full.
 
-    From a body larger than `max_bytes` it takes those that fit, one at least. The page goes on at
-    the last record's offset plus `passed`.
+    From a body larger than `max_bytes` it takes the records that fit, at least one. The page
+    continues at the last record's offset plus `passed`.
     """
     key = query.key_bytes
     bytes_left = query.max_bytes if BATCH_HEADER_SIZE + body_bytes > query.max_bytes else None
@@ -335,7 +335,7 @@ def _is_few(query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 
 
 class TextRecord(msgspec.Struct, frozen=True, gc=False):
-    """A record in JSON. Bytes that are no UTF-8 come as base64, in `key_b64` and `value_b64`."""
+    """A record in JSON. Bytes that are not UTF-8 come as base64, in `key_b64` and `value_b64`."""
 
     offset: int
     timestamp: int
@@ -357,7 +357,7 @@ class PackedRecord(StoredRecord, frozen=True, gc=False):
 
 
 R = TypeVar("R", bound=TextRecord | StoredRecord)
-"""A record in an answer."""
+"""A record in a response."""
 
 
 def as_text(record: StoredRecord) -> TextRecord:

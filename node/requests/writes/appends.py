@@ -11,13 +11,13 @@ The body of the request is one batch (`storage/batches/batch.py` draws it) and n
     term, index, chain
     body                        msgpack: [[key, value, headers | nil, timestamp | nil], …]
 
-There is one way to write a body: every length and number in its shortest form, no empty headers, no
-name twice, so that records have one digest however they are sent. The condition on the next offset
-is the parameter `if_offset`; `Idempotency-Key` is a header as always.
+A body has one canonical encoding: every length and number in its shortest form, no empty headers,
+no duplicate names, so that records have one digest however they are sent. The condition on the next
+offset is the parameter `if_offset`; `Idempotency-Key` is a header as usual.
 
-All of it is checked, and decoded once, before the leader takes it; a body is kept as it came. The
-records are not. What is larger than a MiB, or compressed and larger than a quarter of one, is
-checked on another thread, one at a time.
+The batch is fully checked, and decoded once, before the leader accepts it. The body is kept as
+received; the decoded records are discarded. A body larger than 1 MiB, or compressed and larger than
+256 KiB, is checked on another thread, one at a time.
 """
 
 from __future__ import annotations
@@ -149,7 +149,7 @@ def _parsed(raw: bytes) -> Batch:
 
 
 def _wrong_field(raw: bytes) -> str:
-    """Return the name of the field that makes these bytes no batch."""
+    """Return the name of the field that makes this batch invalid."""
     if len(raw) < BATCH_HEADER_SIZE:
         return "body"
     if raw[4:6] != b"CL":

@@ -51,7 +51,8 @@ def _with_body(append: Append, codec: int, packed: bytes) -> Append:
 def _codec_for(config: StreamConfig, append: Append) -> int:
     """Return the codec to use; none if already compressed, or the setting is unknown.
 
-    Nor is a body compressed that no reader could unpack: the replica has to see its size.
+    A body too large for readers to unpack is not compressed either: the replica has to see its
+    size.
     """
     if append.codec != CODEC_NONE or len(append.body) > BODY_BYTES_MAX:
         return CODEC_NONE

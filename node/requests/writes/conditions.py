@@ -40,7 +40,8 @@ class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
     after: After
     """Offset after which no record may match; -1: none may match at all."""
     any: Items | UnsetType = UNSET
-    """A query: a record matches if it meets all terms of any of these lists. `[[]]` matches all."""
+    """A query: a record matches if it matches all terms of any of these lists. `[[]]` matches
+    all."""
     index: str | UnsetType = UNSET
     """Name of a secondary index, instead of `any`."""
     eq: str | int | float | bool | UnsetType = UNSET
@@ -53,7 +54,7 @@ class NoMatch(msgspec.Struct, forbid_unknown_fields=True):
 
 
 CONDITIONS_MAX: Final = 100
-"""Limit of one append's conditions of each kind, since each may need a look-up."""
+"""Limit on one append's conditions of each kind, since each may need a look-up."""
 T = TypeVar("T")
 Several: TypeAlias = Annotated[list[T], Meta(min_length=1, max_length=CONDITIONS_MAX)]
 
@@ -89,7 +90,7 @@ def given_bytes(text: str | UnsetType | None, b64: str | UnsetType, field: str) 
 
 
 def conditions_of(text: str | UnsetType) -> tuple[NoRecord, ...]:
-    """Return the conditions that a parameter `if` says, none without one. Raises Problem."""
+    """Return the conditions in the parameter `if`; none without it. Raises Problem."""
     return () if isinstance(text, UnsetType) else tuple(records_excluded(_condition_of(text)))
 
 

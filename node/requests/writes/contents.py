@@ -1,10 +1,10 @@
 """Checks on the records of a batch that a client built: their form, sizes and timestamps.
 
-There is one way to write a body (`appends.py`), so that records have one digest however they are
+A body has one canonical encoding (`appends.py`), so that records have one digest however they are
 sent. Every body can be checked by decoding it, encoding the records again and comparing. Most
-records are a value, maybe with a key, and nothing else, and for these there is a check that takes
-half as long: any other way to write the length of a key or value takes more bytes, so the body is
-right if it is as long as it has to be.
+records have only a value and perhaps a key, and for these there is a check that takes half as long:
+any other encoding of a key's or value's length takes more bytes, so the body is canonical if it has
+the minimum length.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def _of_bare_records(body: Buffer, count: int) -> _Found | None:
         rows = (_keyless_decoder if is_keyless else _keyed_decoder).decode(body)
     except msgspec.MsgspecError:
         return None
-    # By columns: a look at each row in Python takes longer than all the rest.
+    # By columns: visiting each row in Python takes longer than all the rest.
     sizes = list(map(len, map(_value, rows)))
     shortest = start + 3 * count + _packed_bytes(sizes)
     if is_keyless:

@@ -2,7 +2,7 @@
 
 A record that has used up its attempts becomes a dead letter: one Raft entry appends it to another
 stream and marks it done. That happens when its worker reports a failure, or when it would be handed
-out once more because its worker fell silent.
+out again because its worker timed out.
 """
 
 from __future__ import annotations
@@ -45,14 +45,14 @@ from .compression import compressed
 logger = logging.getLogger(__name__)
 
 CONFIRM_S: Final = 1.0
-"""Longest wait for a majority to confirm that a stream is missing."""
+"""Maximum wait for a majority to confirm that a stream is missing."""
 BYTES_MAX: Final = 1 * MiB
-"""Limit of the records in one answer to a worker."""
+"""Limit on the records in one response to a worker."""
 MARKS: Final = ("cute-stream", "cute-offset", "cute-group", "cute-attempts", "cute-error")
-"""Headers of a dead letter: where its record was, who gave it up, after how many attempts, why."""
+"""Headers of a dead letter: its record's stream and offset, the group, the attempts, the error."""
 STREAM_ID: Final = "cute-stream-id"
 """Header of a notice: a dead letter that only points to its record, because its stream refused the
-record itself. The id tells the record's stream from a later one of the same name."""
+record itself. The id distinguishes the record's stream from a later one of the same name."""
 NOTICE_KEY_MAX: Final = 1_000
 """Longest key that a notice takes over from its record, in bytes."""
 ERROR_CHARS_MAX: Final = 500
@@ -80,11 +80,15 @@ class Handed:
     records: Sequence[StoredRecord]
     """The records of the jobs, except those that are gone."""
     held_bytes: int
-    """Bytes of the answer budget that the records hold; the caller gives them back."""
+    """Bytes of the response budget that the records hold; the caller releases them."""
 
 
 class WorkerCall:
-    """One request of a worker's, on the leader."""
+    """One worker request, on the leader.
+
+    Applies the worker's reports, hands out new jobs, and turns jobs without attempts left into dead
+    letters. The jobs' state is replicated; this object holds only the request's parameters.
+    """
 
     def __init__(
         self, context: Context, work: JobsWork, dead_letters: DeadLetters | None, timeout_s: float
@@ -180,7 +184,7 @@ class WorkerCall:
         return Handed(replace(taken, jobs=jobs), records, held_bytes)
 
     async def _keep_back(self, lease: int, offsets: list[int]) -> list[int]:
-        """Make dead letters of records whose `cute-not-before` is no valid time.
+        """Make dead letters of records whose `cute-not-before` is not a valid time.
 
         Returns the offsets that have to wait instead: all of them without a stream for dead
         letters.
@@ -198,7 +202,7 @@ class WorkerCall:
     async def _settle(
         self, lease: int, gone: list[int], surplus: list[int], stuck: list[int]
     ) -> None:
-        """Settle the jobs that the worker does not get: removed ones are done, others go back."""
+        """Resolve the jobs that the worker does not get: finish removed ones, return the others."""
         returned = [
             ReturnedJobs(lease, surplus, 0, is_tried=False),
             ReturnedJobs(lease, stuck, AGAIN_MS, is_tried=False),
@@ -235,7 +239,7 @@ class WorkerCall:
             try:
                 await self._replica.groups.transact(transaction, timeout_s=self._timeout_s)
             except LeaseLost:
-                refused = None  # another worker has got one of them: look again
+                refused = None  # another worker has taken one of them: check again
             except DiskFull:
                 return stuck + left  # the other jobs may make room
             except Refused as refusal:
@@ -249,7 +253,7 @@ class WorkerCall:
                         "stream %s refused a dead letter: %s", to.stream, why, extra=extra
                     )
                 refused = why if count == 1 and refused is None else None
-                is_singly = True  # the others may be taken
+                is_singly = True  # the others may be accepted
             else:
                 refused = None
                 gone = sorted({*done.offsets} - {record.offset for record in records})
@@ -265,7 +269,8 @@ class WorkerCall:
         return dict(zip(MARKS, texts, strict=True))
 
     def _notice(self, record: StoredRecord, attempts: int, error: str, why: str) -> Record:
-        """Return a notice that points to the record. Its value is empty, so it is no tombstone."""
+        """Return a notice that points to the record. Its value is empty, so it is not a
+        tombstone."""
         stream = self._replica.reads.find(self._work.stream)
         error = f"{error[: ERROR_CHARS_MAX // 2]} (the record is not in here: {why})"
         marks = self._marks(record, attempts, error) | {STREAM_ID: stream.identity}
@@ -280,10 +285,10 @@ async def send_again(
 ) -> Receipt:
     """Append the record of the dead letter at `offset` to its original stream, on the leader.
 
-    The dead letter stays. A repeat appends nothing, for as long as that stream remembers
-    idempotency keys.
+    The dead letter stays. A retry appends nothing, for as long as that stream remembers idempotency
+    keys.
 
-    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is no dead letter; and what
+    Raises Problem `not_found`, `forbidden`, `invalid_request` if it is not a dead letter; and what
     reads and appends raise.
     """
     replica = context.live_replica()

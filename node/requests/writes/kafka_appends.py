@@ -1,4 +1,4 @@
-"""Appends from Kafka's clients: a record batch, stored as it came.
+"""Appends from Kafka clients: a record batch, stored as received.
 
 batch = parse_kafka_batch(data)                     BadKafkaBatch, whose `code` is Kafka's
 append = kafka_append("orders", batch, config)
@@ -25,16 +25,16 @@ def kafka_append(
 ) -> Append:
     """Return the append of a batch to a stream with these settings.
 
-    A compacted stream takes no record without a key, so there each record is decoded, 2 µs each;
-    elsewhere none is. `max.message.bytes` is the size of the batch, as with Kafka. Its producer's
-    sequence is checked when it is appended, except in a transaction, where that is done when it
-    is held.
+    A compacted stream requires keys, so each of its records is decoded (2 µs each); for other
+    streams none is. `max.message.bytes` limits the size of the batch, as in Kafka. The producer's
+    sequence is checked when the batch is appended; in a transaction, when it is added to the
+    transaction.
 
     Compaction and secondary indexes need the records, so for them a batch that expands beyond the
     size limit counts as larger than any `max.message.bytes`. The replica then refuses it, unless it
     is a duplicate.
     """
-    # What clients write for a base offset means nothing.
+    # The base offset that clients write is meaningless.
     body = b"".join((bytes(8), memoryview(batch.data)[8:]))
     is_too_large = (is_indexed or compacts(config)) and expands_beyond(batch, BODY_BYTES_MAX)
     keyless = len(keyless_in(body)) if compacts(config) and not is_too_large else 0

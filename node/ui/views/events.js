@@ -1,4 +1,4 @@
-// What the nodes wrote into their logs last.
+// The nodes' most recent log lines.
 
 import { hasToken } from "../api.js";
 import { about, capital, count, size } from "../format.js";
@@ -15,7 +15,7 @@ const UNITS = [
   [/_s$/, (seconds) => about(seconds * 1_000)],
 ];
 
-/** A fact as people say it: `for_s: 90` is `["for", "1 minute"]`. */
+/** A log field in readable form: `for_s: 90` is `["for", "1 minute"]`. */
 export function said(name, value) {
   const [unit, write] = UNITS.find(([end]) => end.test(name)) ?? [/$/, count];
   const text = (each) => {
@@ -30,8 +30,8 @@ export function said(name, value) {
 /**
  * Return the lines of all nodes, the newest first.
  *
- * Each node says once a minute what is wrong, as long as it is. That is one line here, at the moment
- * when it was said first, with the newest facts and all `nodes` that say it.
+ * Each node logs an ongoing problem once a minute. The repeats are merged into one line, at the time
+ * of the first, with the latest facts and all `nodes` that report it.
  */
 export function merged(members) {
   const lines = [...members].flatMap(([node, { events }]) =>

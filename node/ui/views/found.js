@@ -1,10 +1,10 @@
-// What stands around a list of records: its headings, and how far the search has come.
+// The frame of a list of records: its headings, and the progress of the search.
 
 import { plural } from "../format.js";
 import { Empty } from "../parts.js";
 import { html } from "../vendor/preact.js";
 
-/** The headings above rows of one stream, or with `isLog` of the one order. */
+/** The headings above rows of one stream, or with `isLog` of the global order. */
 export const Columns = ({ isLog }) =>
   html`<div class=${isLog ? "columns log" : "columns"}>
     ${(isLog ? ["Index", "Stream"] : ["Offset"]).concat("Time", "Key", "Value").map((name) => html`<span>${name}</span>`)}

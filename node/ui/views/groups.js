@@ -1,4 +1,4 @@
-// Consumer groups: how far each is in its streams, and who works for it.
+// Consumer groups: their offsets, lags and members.
 
 import { get } from "../api.js";
 import { NOTHING, count, span } from "../format.js";
@@ -43,7 +43,7 @@ function Group({ name }) {
 const positionsOf = (group) => group.streams.map((each) => ({ ...each, group: group.name }));
 const byLag = (one, other) => other.lag - one.lag;
 
-/** A position's stream or its one order (`@orders-*`), at an offset if that is given. */
+/** A position's stream or its global order (`@orders-*`), at an offset if that is given. */
 function addressOf({ stream }, offset) {
   if (stream.startsWith("@")) return link(["log"], { streams: stream.slice(1), until: offset });
   return link(offset === undefined ? ["streams", stream] : ["streams", stream, String(offset)]);

@@ -1,4 +1,4 @@
-// Secondary indexes of all streams, as the node that answers has them.
+// Secondary indexes of all streams, on the responding node.
 
 import { get } from "../api.js";
 import { count } from "../format.js";

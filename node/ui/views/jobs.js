@@ -1,4 +1,4 @@
-// Workers: what a group has under way, and dead letters that are sent again.
+// Workers: a group's jobs in progress, and resending dead letters.
 
 import { get, send } from "../api.js";
 import { NOTHING, about, count } from "../format.js";
@@ -8,9 +8,9 @@ import { usePolled } from "../store.js";
 import { html, useState } from "../vendor/preact.js";
 
 const FIRST = 100;
-const MOST = 10_000; // What a node tells at once.
+const MOST = 10_000; // The most that a node returns in one response.
 
-/** The records of each stream that the group's workers have come to and not done. */
+/** The records of each stream that the group's workers have reached and not finished. */
 export const UnderWay = ({ group }) =>
   group.streams
     .filter((each) => each.jobs)
@@ -60,7 +60,7 @@ function stateOf({ state, free_in_ms: left }) {
   return left ? `${state}, ${about(left)} left` : state;
 }
 
-/** Where a dead letter came from; undefined if the record is none. */
+/** Where a dead letter came from; undefined if the record is not a dead letter. */
 export const originOf = (record) => record.headers?.["cute-stream"];
 
 export function Resend({ stream, record, onClose }) {

@@ -1,4 +1,4 @@
-// The one order: the records of many streams as they were committed, the newest first.
+// The global order: the records of many streams as they were committed, the newest first.
 
 import { plural } from "../format.js";
 import { Empty, Failure } from "../parts.js";

@@ -1,4 +1,4 @@
-// The cluster as a picture: who leads, and whom it sends the log to.
+// The cluster as a picture: the leader, and the nodes that it replicates to.
 
 import { NOTHING, about, count, ms, plural, size } from "../format.js";
 import { Dot } from "../parts.js";
@@ -39,14 +39,14 @@ export function Picture({ cluster, members, isOld }) {
   </section>`;
 }
 
-/** What a node has not got yet: only the leader knows. */
+/** A node's replication lag, which only the leader knows. */
 function lagOf(node, cluster, members) {
   // The page's own node is asked more often than the others.
   const view = cluster.node === cluster.leader ? cluster : members.get(cluster.leader)?.cluster;
   if (!view || view.leader !== cluster.leader || node.id === cluster.leader) return null;
   const seen = view.nodes.find((each) => each.id === node.id);
   if (seen?.match_index == null) return null;
-  if (!seen.match_index && !seen.connected) return null; // It has never told this leader.
+  if (!seen.match_index && !seen.connected) return null; // It has never reported to this leader.
   const entries = Math.max(0, view.commit_index - seen.match_index);
   return { entries, ms: seen.behind_ms, bytes: seen.behind_bytes };
 }

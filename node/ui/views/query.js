@@ -8,7 +8,7 @@ const WORD = new RegExp(`(?:${QUOTED}|\\S)+`, "g");
 const VALUE = new RegExp(`(?<=^|,)(?:${QUOTED}(?=,|$)|[^,]*)`, "g");
 const EXAMPLE = "level=error,fatal service=mail or tag=urgent";
 
-/** `asked`: `{q, from, to}`; `onInput` gets one of them anew. */
+/** `asked`: `{q, from, to}`; `onInput` gets the one that changed. */
 export function QueryFields({ asked, onInput }) {
   const field = (name, label, placeholder, size) =>
     html`<input
@@ -24,7 +24,7 @@ export function QueryFields({ asked, onInput }) {
     <button>Find</button>`;
 }
 
-/** Return one page of matches, the newest first, and where to go on. */
+/** Return one page of matches, the newest first, and where to continue. */
 export async function searchByQuery(path, { q, from, to }, cursor, limit, signal) {
   const { indexes } = await get(`${path}/indexes`, { signal });
   const body = { any: itemsOf(q ?? "", indexes), order: "desc", limit, cursor };

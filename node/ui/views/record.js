@@ -85,7 +85,7 @@ function Header({ value }) {
 /** JSON laid out, other text as it is, bytes in hexadecimal; long ones folded. */
 function Content({ text, binary }) {
   const [isWhole, setIsWhole] = useState(false);
-  // The page is drawn anew twice a second; a megabyte takes longer than that.
+  // The page is redrawn twice a second; a megabyte takes longer than that.
   const content = useMemo(() => contentOf(text, binary, isWhole), [text, binary, isWhole]);
   if (!content) return null;
   const { length, limit, shown } = content;
@@ -123,7 +123,7 @@ const TOKENS = /"(?:[^"\\]|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
 
 /**
  * Lay JSON out by its own tokens: numbers stay as they were written, however long. What is unfolded
- * has no colours: each is an element, and browsers bear some thousands.
+ * has no colours: each is an element, and browsers handle only a few thousand.
  */
 function laidOut(text, limit) {
   try {

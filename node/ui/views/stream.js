@@ -15,7 +15,7 @@ import { Records } from "./records.js";
 import { AlterStream, DeleteStream, TrimStream } from "./stream_dialogs.js";
 
 const TABS = { records: "Records", groups: "Groups", indexes: "Indexes", settings: "Settings" };
-const NEAR = 10; // Links to so many partitions before this one, and behind it.
+const NEAR = 10; // Number of partitions linked before and after this one.
 
 export function Stream({ path: [name, offset], query }) {
   const streams = useStreams();
@@ -66,7 +66,7 @@ function Whole({ stream, offset, query }) {
     ${Open && html`<${Open} stream=${stream} onClose=${() => setOpen(null)} />`}`;
 }
 
-/** Below is one partition alone; the links ask the others the same. */
+/** The view shows one partition; the links apply the same query to the others. */
 function OneOfSeveral({ stream, query }) {
   const number = stream.all.findIndex((each) => each.name === stream.name);
   const records = stream.all.reduce((sum, each) => sum + each.count, 0);

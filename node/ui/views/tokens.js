@@ -1,4 +1,4 @@
-// Tokens: who may do what. A secret is shown once, to who has it made.
+// Tokens: who may do what. A secret is shown once, to its creator.
 
 import { get, send } from "../api.js";
 import { NOTHING, capital, time } from "../format.js";

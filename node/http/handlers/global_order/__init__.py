@@ -1,1 +1,1 @@
-"""`GET /v1/log`: the one order as pages, and as events."""
+"""`GET /v1/log`: the global order as pages, and as events."""

@@ -1,8 +1,8 @@
-"""Reads of the one order that stay open, as server-sent events or lines of JSON.
+"""Reads of the global order that stay open, as server-sent events or lines of JSON.
 
     record      {stream, id, index, offset, timestamp, key, value, headers}
     gap         {stream, id, through, at, why}: records that were removed before they were sent
-    heartbeat   {next}: at the beginning, and while no record comes
+    heartbeat   {next}: at the beginning, and while there are no records
     error       a problem; the last event
 
 A server-sent event's `id` is a Raft index up to which everything was sent. So only the last record
@@ -35,7 +35,7 @@ _to_json = msgspec.json.Encoder().encode
 
 
 class LogHeartbeat(msgspec.Struct):
-    """The place of an open read of the one order, sent at its start and while no record comes."""
+    """The cursor of an open read of the global order, sent at its start and while it is idle."""
 
     next: int
     """Raft index up to which every record was sent, did not match, or is gone."""
@@ -50,19 +50,20 @@ def resumed(request: Request, query: LogQuery) -> LogQuery:
         return query
     if not _EVENT_ID.fullmatch(given):
         raise invalid("Last-Event-ID", "expected a Raft index")
-    # A time such as -10m has moved on since the first request.
+    # A relative time such as -10m has advanced since the first request.
     return msgspec.structs.replace(query, after=int(given), timestamp=msgspec.UNSET)
 
 
 async def follow_log(
     request: Request, query: LogQuery, wanted: Range, media_type: str
 ) -> web.StreamResponse:
-    """Answer with a stream of events; `wait_ms` is ignored. Raises as `answer_open` does."""
+    """Respond with a stream of events; `wait_ms` is ignored. Raises as `answer_open` does."""
     return await answer_open(request, LogEvents(request, query, wanted, media_type))
 
 
 class LogEvents(OpenRead):
-    """One open read of the one order. Its position is the Raft index up to which all was sent."""
+    """One open read of the global order. Its position is the Raft index up to which all was
+    sent."""
 
     def __init__(self, request: Request, query: LogQuery, wanted: Range, media_type: str) -> None:
         super().__init__(request, query.limit, media_type, wanted.after, wanted.until)
@@ -72,9 +73,9 @@ class LogEvents(OpenRead):
             query, within="", limit=PAGE_RECORDS, max_bytes=min(query.max_bytes, _PAGE_BYTES)
         )
         self._began = 0 if query.after else self._context.live_replica().reads.order.applied_index
-        """For a reader without a place, the Raft index up to which removals are no gaps."""
+        """For a reader without a cursor, the Raft index up to which removals are not gaps."""
         self._told: set[tuple[str | None, int]] = set()
-        """The gaps that lie ahead and were sent: their streams' ids, and their ends."""
+        """The gaps ahead that were already sent: their stream ids and end indexes."""
 
     @property
     def feed_key(self) -> Hashable:

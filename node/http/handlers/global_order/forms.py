@@ -1,13 +1,14 @@
-"""The forms of a page of the one order: records in JSON or msgpack, or whole batches' bodies.
+"""Formats of a page of the global order: records in JSON or msgpack, or whole batch bodies.
 
-`application/vnd.cute.log` is msgpack with the fields of the other forms, but for `records`:
+`application/vnd.cute.log` is msgpack with the fields of the other formats, except that these
+replace `records`:
 
     names    [[stream, id], …]
     parts    [[number in `names`, index, number of the batch in its entry, base offset, timestamp,
                [[key, value, headers, timestamp, offset less the base offset], …]], …]
 
-The rows are a batch's body as it is stored (`storage/batches/record.py`), so they ascend also where
-the parts descend; without a fifth item their offsets ascend by one.
+The rows are a batch's body as it is stored (`storage/batches/record.py`), so they ascend even when
+the parts descend; without a fifth item their offsets are consecutive.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ LOG: Final = "application/vnd.cute.log"
 
 
 class TextLogRecord(TextRecord, frozen=True, gc=False):
-    """A record of the one order in JSON."""
+    """A record of the global order in JSON."""
 
     stream: str
     id: str
@@ -36,7 +37,7 @@ class TextLogRecord(TextRecord, frozen=True, gc=False):
 
 
 class PackedLogRecord(PackedRecord, frozen=True, gc=False, kw_only=True):
-    """A record of the one order in msgpack."""
+    """A record of the global order in msgpack."""
 
     stream: str
     id: str
@@ -46,38 +47,38 @@ class PackedLogRecord(PackedRecord, frozen=True, gc=False, kw_only=True):
 
 
 class LogGap(msgspec.Struct):
-    """Records behind `after` that were removed; some may lie beyond `until`."""
+    """Removed records with a Raft index greater than `after`; some may lie beyond `until`."""
 
     stream: str | None
     """Name of their stream; null if `why` is `forgotten`."""
     id: str | None
     """Id of that stream."""
     through: int
-    """Raft index of the newest of them. The gap is told until `after` has reached it."""
+    """Raft index of the last removed record. The gap is reported until `after` reaches it."""
     at: int
     """Raft index of the entry that removed them."""
     why: Literal["trim", "deleted", "forgotten"]
-    """`trim`: by hand or by retention. `deleted`: with their stream. `forgotten`: with streams that
-    were deleted so long ago that it is not known whether they would match."""
+    """`trim`: manually or by retention. `deleted`: with their stream. `forgotten`: with streams
+    that were deleted so long ago that it is not known whether they would match."""
 
 
 R = TypeVar("R", bound=TextLogRecord | PackedLogRecord)
 
 
 class LogPage(msgspec.Struct, Generic[R]):
-    """A page of the one order."""
+    """A page of the global order."""
 
     records: Sequence[R]
     next: int
-    """The `after` of the next read, at any node; with `order=desc` its `until`."""
+    """The `after` of the next read, on any node; with `order=desc` its `until`."""
     more: bool
     """True if the page ends before the range does, as far as this node has applied it."""
     within: str | UnsetType
     """The `within` of the next read; only if the page ends in the middle of an entry."""
     gaps: list[LogGap]
-    """Records behind `after` that no page will have, since they were removed."""
+    """Records with a Raft index greater than `after` that were removed, and so are in no page."""
     after: int
-    """The entry behind which the range begins, also if it was given as a time."""
+    """The Raft index after which the range starts, even if it was given as a time."""
     until: int
     """The last entry of the range, as far as this node has applied it."""
     streams: int

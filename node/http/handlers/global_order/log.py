@@ -1,4 +1,4 @@
-"""The one order: the records of many streams, in the order in which they were committed."""
+"""The global order: the records of many streams, in the order in which they were committed."""
 
 from __future__ import annotations
 
@@ -41,10 +41,9 @@ from .forms import LOG, LogGap, LogPage, packed_records, text_records, with_bodi
 async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     """Read many streams in the order in which their records were committed, or follow them.
 
-    The next read goes on with `after` set to this one's `next`, at any node. Pages end between Raft
-    entries, so a transaction is never split. With `Accept: text/event-stream` or
-    `application/x-ndjson` the answer stays open, with the events `record`, `gap`, `heartbeat` and,
-    as the last one, `error`.
+    To continue, set `after` to this response's `next`, on any node. Pages end between Raft entries,
+    so a transaction is never split. With `Accept: text/event-stream` or `application/x-ndjson` the
+    response stays open, with the events `record`, `gap`, `heartbeat` and, as the last one, `error`.
     """
     context, media_type = request.context, stream_type(request)
     for name in sorted(query.patterns.names):  # patterns leave out what the token may not read
@@ -61,7 +60,7 @@ async def read_log(request: Request, query: LogQuery) -> web.StreamResponse:
     try:
         described = _describe(request, page, wanted)
         check_lag(query, described.lag_ms)
-        # Written out here: its bytes are counted until the client has them.
+        # Delivered here, so that its bytes count against the budget until they are sent.
         if as_bodies:
             encode = partial(with_bodies, described, page.pieces)
             body = await context.live_replica().reads.decoder.run(page.scanned_bytes // 4, encode)
@@ -100,7 +99,7 @@ async def _page_or_wait(
     """Return the first page; if the order ends before there is a record or a gap, wait for one."""
     context, caller, loop = request.context, request.caller, asyncio.get_running_loop()
     deadline = loop.time() + query.wait_ms / 1000
-    # A reader without a place wants what is kept: only what goes while it waits is a gap to it.
+    # A reader without a cursor reads what is retained: only removals while it waits are gaps.
     is_new = not query.after
     while True:
         page = await read_log_page(context, caller, query, wanted, as_bodies=as_bodies)
