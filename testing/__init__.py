@@ -1,4 +1,4 @@
-"""Failover tests of one's own: `def test_it(cute_cluster: CuteCluster): …`, and `cute drill`."""
+"""Failover testing for applications: the `cute_cluster` pytest fixture, and `cute drill`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> object:
-        """Import the cluster once it is wanted: every pytest loads the plugin beside it."""
+        """Import the cluster lazily: every pytest run loads the plugin in this package."""
         if name != "CuteCluster":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         from .cluster import CuteCluster

@@ -1,4 +1,4 @@
-"""Three real nodes for a test, and what can go wrong with them."""
+"""A cluster of three real nodes for tests, with fault injection."""
 
 from __future__ import annotations
 
@@ -22,11 +22,12 @@ POLL_S: Final = 0.01
 
 
 class CuteCluster:
-    """Nodes n1, n2 and n3, each a process of its own, on this machine.
+    """Nodes n1, n2 and n3, each in its own process on this machine.
 
-    A fault is in force when its method returns, and stays until `heal` undoes them all. Clients
-    reach every node that runs, whatever separates the nodes. Methods that wait for nodes raise
-    TimeoutError after a minute, or once too few are left; it says where the logs are.
+    A fault is in effect when its method returns, and stays until `heal` undoes all faults. Clients
+    can reach every running node, regardless of partitions. Methods that wait for nodes raise
+    TimeoutError after a minute, or once too few nodes are left; its message says where the logs
+    are.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -40,7 +41,7 @@ class CuteCluster:
         self._nodes = {place.id: LocalNode(place, places) for place in places}
         self._clients: list[Client] = []
         self.is_harmed = False
-        """True once any fault was done, healed or not."""
+        """True once any fault was injected, healed or not."""
         try:
             self._start()
         except BaseException:
@@ -66,8 +67,9 @@ class CuteCluster:
             self._clients.pop().close()
 
     def clear(self) -> bool:
-        """Close the clients and remove all streams, groups and tokens; return whether the cluster
-        is as new then.
+        """Close the clients, and remove all streams, groups and tokens.
+
+        Return whether the cluster is then as good as new.
         """
         self.close_clients()
         if self.is_harmed or len(self._working()) < len(NAMES):
@@ -119,10 +121,10 @@ class CuteCluster:
         self._harm(node).pause()
 
     def partition(self, *sides: Iterable[str]) -> None:
-        """Let nodes hear only those on a side with them; all that are not named are one side.
+        """Partition the network into the given sides; the remaining nodes form one more side.
 
         `partition([a], [b, c])`, `partition([a])` and `partition(a)` are the same. In
-        `partition([a, b], [b, c])` only b hears everybody.
+        `partition([a, b], [b, c])` only b reaches both other nodes.
         """
         named = [frozenset([side] if isinstance(side, str) else side) for side in sides]
         for name in frozenset[str]().union(*named):
@@ -137,7 +139,7 @@ class CuteCluster:
         self._harm(node).shift_clock(seconds)
 
     def restart(self, node: str) -> None:
-        """Stop the node in order if it runs, start it, and wait until it serves, if it can."""
+        """Stop the node gracefully if it runs, start it, and wait until it serves, if it can."""
         self._harm(node).stop()
         self._start(node)
 
@@ -162,14 +164,14 @@ class CuteCluster:
         return self._nodes[node]
 
     def _start(self, *names: str) -> None:
-        """Start these nodes, or all; if one can lead then, wait until all follow that can."""
+        """Start these nodes, or all; if one can lead, wait for the reachable nodes to follow."""
         for name in names or self._nodes:
             self._nodes[name].start()
         if self._can_have_leader():
             self._wait_for_leader(with_all=True)
 
     def _wait_for_leader(self, *, with_all: bool) -> str:
-        """Return the node that a majority follows; `with_all`: once all that it reaches do."""
+        """Return the node that a majority follows; with `with_all`, all nodes that it reaches."""
         deadline = time.monotonic() + SETTLE_S
         while True:
             answers = {name: ask(self._nodes[name].place) for name in self._working()}
@@ -194,7 +196,7 @@ class CuteCluster:
         ]
 
     def _reached_by(self, name: str) -> list[str]:
-        """Return the working nodes that hear this one, itself included; none if it is down."""
+        """Return the working nodes that this one reaches, itself included; none if it is down."""
         working = self._working()
         cut_off = self._nodes[name].cut_off_from
         return [other for other in working if other not in cut_off] if name in working else []
@@ -204,7 +206,7 @@ class CuteCluster:
 
 
 def _reserved_port() -> socket.socket:
-    """Return a socket on a port that nobody gets but who binds it on purpose, as the node does."""
+    """Return a socket that reserves a port: only an explicit bind, like the node's, can take it."""
     port = socket.socket()
     port.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     port.bind((HOST, 0))

@@ -1,13 +1,13 @@
-"""`cute node` with a clock and connections that can be made to fail: what tests run as their nodes.
+"""`cute node` with injectable clock and connection faults; tests run their nodes this way.
 
     python -m cute_logger.testing.faulty_node node --id n1 --data …
 
-Its stdin brings the faults that are on, all of them in one line of JSON at every change; the first
-line comes before the node begins. An empty line on stdout says that they are in force. When stdin
-ends, whoever started the node is gone, and the node ends at once, too.
+On every change, stdin delivers all active faults as one line of JSON; the first line arrives before
+the node starts. An empty line on stdout confirms that they are in effect. When stdin ends, the
+parent process is gone, and the node exits at once.
 
 A node that is cut off from another one sends it nothing, and cannot connect to it to forward
-requests; both ends are told. Clients still reach every node.
+requests; both ends get the fault. Clients still reach every node.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ CONNECT_S: Final = 1.0
 """The time for which a node tries to connect to the leader before it gives up."""
 _true_time_ns: Final = time.time_ns
 _orders: Final = open(0, "rb", buffering=0)  # noqa: SIM115  # open as long as the process lives
-"""Stdin without a buffer, whose lock a thread would hold when the process ends."""
+"""Unbuffered stdin: a thread would still hold a buffer's lock when the process exits."""
 
 
 class Faults:
@@ -48,7 +48,7 @@ class Faults:
         self.cut_off_from: frozenset[str] = frozenset()
 
     def take(self, line: bytes) -> frozenset[str]:
-        """Put the faults of a line of JSON in force; return the nodes that can be reached again."""
+        """Apply the faults in a line of JSON; return the nodes that can be reached again."""
         told = json.loads(line)
         before, self.cut_off_from = self.cut_off_from, frozenset(told["cut_off_from"])
         self.clock_shift_ns = told["clock_shift_ns"]
@@ -81,7 +81,7 @@ class FaultyPeers(Peers):
         os.write(sys.stdout.fileno(), b"\n")
 
     def _reconnect(self, peers: Iterable[str]) -> None:
-        """Abort the connections to these peers: one that lives must never have lost a message."""
+        """Abort the connections to these peers: a live one must never have lost a message."""
         for peer in peers & self.outbound.keys():
             self.outbound[peer].transport.abort()
 

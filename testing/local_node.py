@@ -1,4 +1,4 @@
-"""One node of a test as the test sees it: a child process and what is wrong with it."""
+"""One node of a test cluster: a child process and its faults."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ STOP_S: Final = 30.0
 
 
 class LocalNode:
-    """A node's process and its faults, which outlast it: the next process begins with them."""
+    """A node's process and its faults, which persist across restarts."""
 
     def __init__(self, place: NodePlace, places: Sequence[NodePlace]) -> None:
         self.place = place
@@ -58,7 +58,7 @@ class LocalNode:
             self.is_paused = False
 
     def stop(self) -> None:
-        """Let the process end in order, or kill it if it cannot."""
+        """Stop the process gracefully, or kill it if that fails."""
         if self._process is not None and self.is_running and not self.is_paused:
             self._process.terminate()
             with suppress(subprocess.TimeoutExpired):
@@ -73,7 +73,8 @@ class LocalNode:
         if self._process is not None and self.is_running:
             self._process.send_signal(signal.SIGSTOP)
             if hasattr(os, "waitid"):  # macOS has it from Python 3.13 on
-                # A stop is sent, not done: only one that is done ends with the tests' process.
+                # SIGSTOP is asynchronous. Only a fully stopped process ends with the tests'
+                # process.
                 os.waitid(os.P_PID, self._process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
             self.is_paused = True
 
@@ -108,7 +109,7 @@ class LocalNode:
             self._process.stdin.write(json.dumps(faults).encode() + b"\n")
 
     def _confirm(self) -> None:
-        """Wait until the process has put all changes of faults in force, or has ended."""
+        """Wait until the process has applied all changes of faults, or has ended."""
         assert self._process is not None
         assert self._process.stdout is not None
         while self._unconfirmed and self._process.stdout.readline():

@@ -1,5 +1,7 @@
-"""The pytest fixture `cute_cluster`. Every pytest beside which the package is installed loads this
-module, so it imports nothing before a test wants the fixture.
+"""The pytest fixture `cute_cluster`.
+
+Every pytest run loads this module where the package is installed, so it imports nothing until a
+test uses the fixture.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ if TYPE_CHECKING:
 def _cute_clusters(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[Callable[[], CuteCluster]]:
-    """Yield a function that returns the last cluster if that is as new, else a new one."""
+    """Yield a function that returns the last cluster if it is still clean, else a new one."""
     try:
         from .cluster import CuteCluster
     except ModuleNotFoundError as error:
@@ -41,7 +43,7 @@ def _cute_clusters(
 
 @pytest.fixture
 def cute_cluster(_cute_clusters: Callable[[], CuteCluster]) -> Iterator[CuteCluster]:
-    """Three real nodes with an empty log, and what can go wrong with them: see `CuteCluster`."""
+    """Three real nodes with an empty log, and fault injection: see `CuteCluster`."""
     cluster = _cute_clusters()
     yield cluster
     cluster.close_clients()

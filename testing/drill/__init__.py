@@ -1,1 +1,1 @@
-"""`cute drill`: clients at work, faults, and a verdict on what the clients were told."""
+"""`cute drill`: runs clients under faults, and checks the responses that they got."""

@@ -1,4 +1,4 @@
-"""A client that notes what its user does and is told."""
+"""A client that records its calls and their results."""
 
 from __future__ import annotations
 
@@ -27,8 +27,9 @@ _numbers: Final = map((secrets.token_hex(4) + "-{}").format, itertools.count())
 
 
 class ObservedClient(AsyncClient):
-    """An `AsyncClient` whose reads and appends are judged. Its records carry a number in the header
-    `drill`.
+    """An `AsyncClient` whose reads and appends are checked.
+
+    Its records carry a number in the header `drill`.
     """
 
     def __init__(self, urls: Sequence[str], seen: Observations) -> None:
@@ -86,7 +87,7 @@ class ObservedClient(AsyncClient):
         return receipt
 
     def producer(self, stream: str, **options: Any) -> BatchingProducer:
-        """Return a producer of which each `send` is judged."""
+        """Return a producer whose every `send` is checked."""
         producer = super().producer(stream, **options)
         send = producer.send
 
@@ -94,7 +95,7 @@ class ObservedClient(AsyncClient):
             (record,), append = self._begin(stream, records_of(value, **fields))
 
             def note(future: Future[int]) -> None:
-                # To ask for the exception would hide it from the producer's own user.
+                # Retrieving the exception would hide it from the producer's own user.
                 if not (future.cancelled() or future._log_traceback):
                     append.acknowledged(future.result(), self._seen.now())
 
@@ -110,27 +111,27 @@ class ObservedClient(AsyncClient):
     ) -> Page:
         began = self._seen.now()
         page = await super()._page(stream, options, timeout, is_exact=is_exact)
-        if options.after is None:  # else it has asked for less than its session saw
+        if options.after is None:  # otherwise it asked for less than its session has seen
             session = None if options.consistency == "linearizable" else self._name
             read = Read(began, self._seen.now(), page.high_watermark, session)
             self._seen.reads[stream].append(read)
         return page
 
     async def delete_stream(self, name: str, **options: Any) -> None:
-        self._seen.forget(name)  # first: a caller cancelled meanwhile never hears that it is gone
+        self._seen.forget(name)  # first: a caller cancelled meanwhile never learns of the deletion
         await super().delete_stream(name, **options)
 
     def _begin(
         self, stream: str, given: Sequence[Record], idempotency_key: str | None = None
     ) -> tuple[list[Record], Append]:
-        """Return the records with their numbers, and the note of their append."""
+        """Return the records with their numbers, and the observation of their append."""
         records, marks = [], []
         for place, each in enumerate(given):
-            # What is sent again under its key has to be the same.
+            # A retry under the same key must have identical records.
             number = next(_numbers) if idempotency_key is None else f"{idempotency_key}-{place}"
             records.append(structs.replace(each, headers={**each.headers, HEADER: number}))
             marks.append(mark_of(each.value, each.key, number))
-        # An earlier call may have written what has a key.
+        # With a key, an earlier call may have written the records.
         began = self._seen.now() if idempotency_key is None else -inf
         return records, self._seen.append(stream, Append(marks, began, self._name))
 

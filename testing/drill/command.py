@@ -1,4 +1,4 @@
-"""`cute drill`: does the cluster, and whoever uses it, survive?"""
+"""`cute drill`: tests whether a cluster and its clients survive faults."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from .page import VIOLATIONS_SHOWN, done_in_words, found_in_words, page_of
 from .workload import workload_of
 
 PERIOD_MS: Final = Number(1_000, 3_600_000, parse_span_ms, duration_text)
-"""A drill's length: an hour at most, since all that clients are told is kept in memory."""
+"""A drill's length: at most an hour, since all responses are kept in memory."""
 _FAULTS = "\n".join(f"  {name:18}{fault.summary}" for name, fault in FAULTS.items())
 
 
@@ -93,7 +93,7 @@ def drill(
     of JSON for each acknowledged record. Its values must be unique. A workload is restarted when it
     ends; an exception or a non-zero exit status is a FAIL.
     """
-    # CUTE_SERVER is not enough: who does harm to a cluster names it.
+    # CUTE_SERVER is not enough: a cluster that gets faults must be named explicitly.
     server = server or click.get_current_context().find_root().obj
     seed = Random().randrange(10**6) if seed is None else seed
     try:
@@ -146,7 +146,7 @@ def _on_local_nodes(run: Callable[[Sequence[str], CuteCluster], Report]) -> Repo
 
 
 async def _nodes_of(server: str) -> list[str]:
-    """Return the URLs of all nodes. Raises click.ClickException if not all of them are well."""
+    """Return the URLs of all nodes. Raises click.ClickException if any is unreachable."""
     async with connected(server) as client:
         nodes = (await client.cluster()).nodes
     if away := [node.id for node in nodes if node.http is None or not node.connected]:

@@ -1,4 +1,4 @@
-"""A drill: clients at work, faults one after the other, and what came of it."""
+"""A drill: a client workload, a sequence of faults, and the resulting report."""
 
 from __future__ import annotations
 
@@ -25,24 +25,24 @@ from .one_node import NotServed, served_by_each
 from .workload import Workload, WorkloadFailed
 
 HOLD_S: Final = 1.5
-"""A fault's least duration. Above the election timeout, so that a lone node stands for election."""
+"""A fault's minimum duration; above the election timeout, so an isolated node campaigns."""
 GOES_ON_S: Final = 60.0
 AGAIN_S: Final = 0.05
 
 
 @dataclass(slots=True)
 class Event:
-    """A fault that was done; times are seconds since the drill began."""
+    """An injected fault; times are seconds since the drill began."""
 
     fault: str
     began_s: float
     nodes: list[str] = field(default_factory=list)
     ended_s: float = 0.0
     gap_s: float = 0.0
-    """The longest time without an acknowledgement, from the fault until writes had gone on."""
+    """The longest time without an acknowledgement, from the fault until writes resumed."""
 
     def line(self) -> str:
-        """Return the line that tells people of the fault."""
+        """Return the line that is printed for the fault."""
         told = f"{self.began_s:6.1f} s  {self.fault} {', '.join(self.nodes)}".rstrip()
         return f"{told}: nothing acknowledged for {self.gap_s:.2f} s"
 
@@ -60,11 +60,11 @@ class Report:
     """The stream of the drill's own clients."""
     began_at: datetime = field(default_factory=lambda: datetime.now().astimezone())
     seconds: float = 0.0
-    """The time for which clients were at work."""
+    """The time for which the clients ran."""
     events: list[Event] = field(default_factory=list)
     violations: list[Violation] = field(default_factory=list)
     missing: str = ""
-    """The thing that did not happen, without which a drill proves nothing."""
+    """The reason that the drill proves nothing, if there is one."""
 
     @property
     def verdict(self) -> str:
@@ -91,7 +91,7 @@ class Report:
 
 
 class Drill:
-    """One drill, done once by `run`, on one event loop."""
+    """One drill: its clients, faults and report. Call `run` once, on one event loop."""
 
     def __init__(
         self,
@@ -101,7 +101,7 @@ class Drill:
         chance: Random,
         tell: Callable[[Event], None],
     ) -> None:
-        """Drill the local `cluster`, or with None one at `urls` that others use, too.
+        """Drill the local `cluster`, or, if that is None, an existing one at `urls`.
 
         `tell` is called after each fault.
         """
@@ -122,9 +122,9 @@ class Drill:
         return self._cluster
 
     async def run(self, plan: Iterator[str], seconds: float) -> Report:
-        """Do one fault of the plan after the other, begin none after `seconds`, and judge.
+        """Inject the plan's faults in turn, start none after `seconds`, and check the results.
 
-        Raises CuteError if the cluster is not there to begin with, or does not allow a drill.
+        Raises CuteError if the cluster is unavailable at the start, or does not allow a drill.
         """
         report = self.report
         async with self.admin:
@@ -231,7 +231,7 @@ class Drill:
             self.report.violations += judge(self.report.seen, contents, self.report.stream)
 
     async def _contents(self) -> dict[str, ByNode]:
-        """Read what all nodes have of the streams that were appended to."""
+        """Read every node's copy of the streams that were appended to."""
         contents: dict[str, ByNode] = {}
         for stream, start in self._starts().items():
             try:
@@ -241,11 +241,11 @@ class Drill:
                 continue
             if "compact" not in str(info.config.get("cleanup.policy")):
                 contents[stream] = await served_by_each(self.admin, self._urls, stream, start)
-            # else records that are not there need not be lost
+            # in a compacted stream, a missing record is not necessarily lost
         return contents
 
     def _starts(self) -> dict[str, int]:
-        """Return the first offset to judge in each stream: others may have begun it long ago."""
+        """Return the first offset to check in each stream, which may have much older records."""
         return {
             stream: 0 if self._cluster is not None else min(offsets)
             for stream, appends in self.report.seen.appends.items()

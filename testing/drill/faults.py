@@ -1,4 +1,4 @@
-"""Faults that a drill makes in a cluster, and in its clients."""
+"""Faults that a drill injects into a cluster and its clients."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Ground(Protocol):
 
 
 Strike: TypeAlias = Callable[[Ground], Awaitable[list[str]]]
-"""A function that does a fault, and returns the nodes that it was done to."""
+"""A function that injects a fault, and returns the affected nodes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,11 +40,11 @@ class Fault:
     strike: Strike
     summary: str
     is_gentle: bool = False
-    """The fault may be done to a cluster that others use."""
+    """True if the fault may be injected into a cluster that others use."""
     stops_writes: bool = False
-    """The fault lets nobody write until it is healed."""
+    """True if the fault prevents all writes until it is healed."""
     needs_help: bool = False
-    """The fault is done by a person, and only if it is asked for by name."""
+    """True if a person performs the fault; it is used only if requested by name."""
 
 
 def _to_leader(act: Callable[[CuteCluster, str], object]) -> Strike:
@@ -87,7 +87,7 @@ async def _drain(ground: Ground) -> list[str]:
 
 
 async def _restart_by_hand(ground: Ground) -> list[str]:
-    """Ask for the node that runs for the longest time, so that all have their turn."""
+    """Prompt for a restart of the longest-running node, so that each gets its turn."""
     nodes = (await ground.admin.cluster()).nodes
     oldest = max(nodes, key=lambda node: node.uptime_ms or 0).id
     click.echo(f"restart {oldest} now, gracefully, as `systemctl restart cute` does", err=True)

@@ -1,12 +1,14 @@
-"""Broken promises in what clients were told, given what the nodes serve in the end. Pure.
+"""Finds violated guarantees by comparing clients' responses with the nodes' final contents.
 
-- *lost*, *moved*, *doubled*: a record that was acknowledged is not there, is elsewhere, is there
+- *lost*, *moved*, *doubled*: an acknowledged record is missing, is at another offset, or occurs
   more than once.
-- *refused but written*, *never sent*: a record is there that should not be.
-- *out of order*: an append lies before one that was acknowledged when it began.
-- *stale*: a linearizable read did not see what somebody had been told before it began.
+- *refused but written*, *never sent*: a record exists that should not.
+- *out of order*: an append precedes one that was already acknowledged when it began.
+- *stale*: a linearizable read missed something that a client had seen before it began.
 - *back in time*: a session saw less than it had seen or written before.
 - *replicas unequal*: nodes serve different records.
+
+All functions here are pure.
 """
 
 from __future__ import annotations
@@ -73,7 +75,7 @@ def _never_sent(stream: str, appends: Sequence[Append], by_node: ByNode) -> Iter
 
 
 def _of_reads(stream: str, appends: Iterable[Append], reads: Iterable[Read]) -> Iterator[Violation]:
-    """Yield reads that missed what their session knew, or, if linearizable, what anybody knew."""
+    """Yield reads that missed what their session had seen or, if linearizable, any client had."""
     known = [(each.ended, each.end, each.session) for each in reads]
     for append in appends:
         if append.outcome is Outcome.ACKED:

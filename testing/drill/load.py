@@ -1,9 +1,9 @@
-"""Clients of all kinds on all nodes, which notice whatever a cluster does wrong.
+"""The drill's own clients, which use all nodes and detect any misbehaviour of the cluster.
 
-- Writers: the product's client, which retries; one append under way each.
-- Probes: every `PROBE_S` one new append to every node, whatever became of those before. They are
-  never repeated, and show when the cluster takes writes at all.
-- Readers: on every node, the stream's end, by linearizable and by local reads in turn.
+- Writers: the product's client, which retries; one append in flight each.
+- Probes: one new append to every node every `PROBE_S`, regardless of earlier ones. They are never
+  retried, and show when the cluster accepts writes at all.
+- Readers: read the stream's end on every node, alternating linearizable and local reads.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ PAUSE_S: Final = 0.01
 
 
 class Load:
-    """The drill's own clients. They append to `stream`, which nobody else writes to."""
+    """The drill's own clients. They are the only writers of `stream`."""
 
     def __init__(self, urls: Sequence[str], stream: str, seen: Observations) -> None:
         self.urls = urls
@@ -53,7 +53,7 @@ class Load:
                 ended.set()
 
     async def goes_on(self, appends: int = 50, deadline_s: float = 20) -> None:
-        """Wait until so many appends begun from now on are acknowledged. Raises TimeoutError."""
+        """Wait until enough appends started from now on are acknowledged. Raises TimeoutError."""
         first = len(self.seen.appends[self.stream])
         async with asyncio.timeout(deadline_s):
             while self._acknowledged_since(first) < appends:
@@ -63,7 +63,7 @@ class Load:
         return sum(each.outcome is Outcome.ACKED for each in self.seen.appends[self.stream][first:])
 
     def next_append(self, more: bytes = b"") -> tuple[bytes, Append]:
-        """Return a value that nobody else appends, and the note of its append."""
+        """Return a unique value, and the observation of its append."""
         value = b"value %d%b" % (next(self._numbers), more)
         return value, self.seen.append(self.stream, Append([mark_of(value)], self.seen.now()))
 
@@ -116,7 +116,8 @@ class Load:
     async def _read(self, session: aiohttp.ClientSession, url: str, ended: asyncio.Event) -> None:
         for consistency in itertools.cycle(("linearizable", "local")):
             if ended.is_set():
-                return  # a cancellation that meets aiohttp's time-out may come as a TimeoutError
+                # a cancellation that coincides with aiohttp's timeout may raise TimeoutError
+                return
             began = self.seen.now()
             try:
                 async with session.get(

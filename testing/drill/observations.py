@@ -1,7 +1,7 @@
-"""Calls of clients, what they were told, and when.
+"""Clients' calls, their results, and their times.
 
-A record is known by its *mark*: a digest of its key, its value, and the number that a client gave
-it in the header `drill`. So values may repeat, and large ones take no room.
+A record is identified by its *mark*: a digest of its key, its value, and the number that a client
+gave it in the header `drill`. So values may repeat, and large ones take no memory.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class Append:
     marks: list[bytes]
     began: float
     session: str | None = None
-    """The client whose later reads have to see the append, if it promises so."""
+    """The client whose later reads must see the append, if it guarantees that."""
     ended: float = inf
     first_offset: int = -1
     outcome: Outcome = Outcome.UNKNOWN
@@ -43,12 +43,12 @@ class Append:
 
 
 class Read(NamedTuple):
-    """A read that was answered."""
+    """A successful read."""
 
     began: float
     ended: float
     end: int
-    """The offset behind the newest record it could see."""
+    """The offset after the newest record that it could see."""
     session: str | None
     """The client or locally read node whose view only goes forward; None if linearizable."""
 
@@ -64,7 +64,7 @@ class Served(NamedTuple):
     start: int
     marks: Sequence[bytes]
     digest: bytes = b""
-    """The hash of all that the node says of them, times and headers, too."""
+    """The hash of everything that the node returns for them, including times and headers."""
 
 
 @dataclass(slots=True)
@@ -82,12 +82,12 @@ class Observations:
         return time.monotonic() - self._began
 
     def append(self, stream: str, append: Append) -> Append:
-        """Note that an append begins. Its outcome is unknown until somebody says better."""
+        """Record the start of an append. Its outcome is unknown until one is recorded."""
         self.appends[stream].append(append)
         return append
 
     def forget(self, stream: str) -> None:
-        """Forget a stream that a client deletes: another one may have its name soon."""
+        """Forget a stream that a client deletes: its name may be reused."""
         self.appends.pop(stream, None)
         self.reads.pop(stream, None)
 

@@ -1,4 +1,4 @@
-"""Answers of one node, and no other."""
+"""Reads from one specific node."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ PAGE_RECORDS: Final = 5000
 
 
 def http_session(timeout_s: float = ANSWER_S) -> aiohttp.ClientSession:
-    """Return a session that shows the token and trusts the CA which the command was given."""
+    """Return a session that sends the token and trusts the CA that the command was given."""
     token, ca = os.environ.get("CUTE_TOKEN"), os.environ.get("CUTE_CA")
     return aiohttp.ClientSession(
         connector=aiohttp.TCPConnector(limit=0, ssl=True if ca is None else trust_in(ca)),
@@ -31,7 +31,7 @@ def http_session(timeout_s: float = ANSWER_S) -> aiohttp.ClientSession:
 
 
 class NotServed(Exception):
-    """The node answered a read with an error."""
+    """The node responded to a read with an error."""
 
     def __init__(self, status: int, text: str) -> None:
         super().__init__(f"{status} {text}")

@@ -1,5 +1,6 @@
-"""The report of a drill as one HTML page that needs no other file, nor a script. It looks as the
-nodes' own page does, whose styles it takes.
+"""The report of a drill as one self-contained HTML page, without scripts.
+
+It uses the styles of the nodes' web UI.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _DOTS: Final = {"PASS": "good", "FAIL": "bad", "VACUOUS": "warn"}
 
 
 def page_of(report: Report, command: str) -> str:
-    """Return the whole page; `command` does the same drill again."""
+    """Return the whole page; `command` repeats the drill."""
     verdict = report.verdict
     return "\n".join(
         [
@@ -62,7 +63,7 @@ def done_in_words(report: Report) -> str:
 
 
 def _styles() -> str:
-    """Return the styles of the nodes' page, with its font inlined."""
+    """Return the styles of the nodes' web UI, with its font inlined."""
     text = "".join(
         (_NODE_PAGE / "styles" / f"{name}.css").read_text() for name in ("base", "parts", "views")
     )

@@ -1,6 +1,4 @@
-"""The picture of a drill: acknowledged appends, when there were none, and for each node when it led
-and what was done to it.
-"""
+"""The chart of a drill: acknowledged appends, outages, and each node's leadership and faults."""
 
 from __future__ import annotations
 
@@ -13,7 +11,7 @@ from typing import Final
 from .drill import Report
 
 OUTAGE_S: Final = 0.25
-"""The longest time without an acknowledgement that is not pointed out."""
+"""The longest time without an acknowledgement that is not shown as an outage."""
 STYLE: Final = """
 main { max-width: 1120px; }
 section > h2 { margin-bottom: 8px; }
@@ -43,7 +41,7 @@ _DIGIT: Final = 7
 
 
 def timeline(report: Report) -> str:
-    """Return the picture as an HTML figure."""
+    """Return the chart as an HTML figure."""
     nodes = _nodes(report)
     bottom = _ROWS + _ROW * len(nodes)
     parts = (
@@ -69,7 +67,7 @@ def timeline(report: Report) -> str:
 
 
 def _nodes(report: Report) -> list[str]:
-    """Return the nodes that led, or that something was done to."""
+    """Return the nodes that led, or that had a fault."""
     led = {name for _, name in report.seen.leaders.values()}
     return sorted(led.union(*(event.nodes for event in report.events)))
 

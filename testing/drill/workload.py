@@ -1,4 +1,4 @@
-"""A workload of one's own: a function that gets a client, or a command in any language."""
+"""A user's workload: a function that gets a client, or a command in any language."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from .client import ObservedClient
 from .observations import Append, Observations, mark_of
 
 Workload: TypeAlias = Callable[[Sequence[str], Observations], Awaitable[None]]
-"""A function that works on the nodes at these URLs until it has done its part, or is cancelled."""
+"""A function that uses the nodes at these URLs until it finishes or is cancelled."""
 
 FUNCTION: Final = re.compile(r"[\w.]+:\w+")
 LINE_BYTES_MAX: Final = 1 << 20
@@ -69,7 +69,7 @@ async def _run_command(words: Sequence[str], urls: Sequence[str], seen: Observat
         stdout=asyncio.subprocess.PIPE,
         env={**os.environ, "CUTE_SERVER": ",".join(urls)},
         limit=LINE_BYTES_MAX,
-        start_new_session=True,  # an interrupt is for the drill, which ends it
+        start_new_session=True,  # Ctrl-C goes to the drill, which ends the workload
     )
     assert process.stdout is not None
     try:
@@ -77,15 +77,16 @@ async def _run_command(words: Sequence[str], urls: Sequence[str], seen: Observat
             _note(line, seen)
         if code := await process.wait():
             raise WorkloadFailed(f"{shlex.join(words)} ended with exit code {code}")
-    except ValueError as error:  # a line that does not end
+    except ValueError as error:  # an overlong line
         raise WorkloadFailed(f"{shlex.join(words)}: {error}") from error
     finally:
         await _end(process)
 
 
 def _note(line: bytes, seen: Observations) -> None:
-    """Take `{"stream": …, "offset": …, "value": …}`, and `"key"` if there is one, for a record that
-    was acknowledged; whatever else a command prints is for people.
+    """Record a line `{"stream": …, "offset": …, "value": …}` as an acknowledged append.
+
+    The line may also have a `"key"`. Any other output of the command is not checked.
     """
     try:
         told = json.loads(line)
@@ -94,7 +95,7 @@ def _note(line: bytes, seen: Observations) -> None:
     except (ValueError, KeyError, TypeError, AttributeError):
         sys.stderr.buffer.write(line)
         return
-    # Nobody knows when it began.
+    # Its start time is unknown.
     seen.append(stream, Append([mark_of(value, key)], -inf)).acknowledged(offset, seen.now())
 
 

@@ -1,4 +1,4 @@
-"""`cute sim --app`: plays a scenario's seeds, and prints what they found."""
+"""`cute sim --app`: runs a scenario's seeds, and prints the results."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ TOLD: Final = (
     *("produce", "transact", "commit_offset", "resend", "read", "get"),
     *("create_stream", "alter_stream", "trim", "delete_stream", "delete_group"),
 )
-"""The methods of `AsyncClient` whose calls are told; polls and renewals would drown them."""
+"""The methods of `AsyncClient` whose calls are recorded; polls and renewals would swamp them."""
 _OPTIONS_TOLD: Final = ("key", "idempotency_key", "if_offset", "offset")
 
 under_way: Final[dict[int, list[str]]] = {}
@@ -57,7 +57,7 @@ class _Brief(reprlib.Repr):
 
 
 def _kind(value: object) -> str:
-    """Return a value in words that hold no address, which would differ from run to run."""
+    """Return a description of a value without memory addresses, which differ between runs."""
     return repr(value) if isinstance(value, float | bool) else type(value).__name__
 
 
@@ -72,7 +72,7 @@ def _tell(text: str) -> None:
 def _told(
     method: Callable[..., Awaitable[Any]], words: Callable[..., str]
 ) -> Callable[..., Awaitable[Any]]:
-    """Return `method`, telling `words(*arguments)` and the outcome of each call."""
+    """Wrap `method` to record `words(*arguments)` and the outcome of each call."""
 
     @wraps(method)
     async def call(*args: Any, **options: Any) -> Any:

@@ -72,7 +72,7 @@ def played(plan: Plan, seeds: Iterable[int], jobs: int) -> Generator[Outcome, No
 
 
 def confirmed(plan: Plan, first: Outcome) -> Outcome:
-    """Play a seed again in another interpreter; return an ERROR if it went another way."""
+    """Run a seed again in another interpreter; return an ERROR if the two runs differ."""
     (second,) = played(plan, [first.seed], 1)
     if (second.verdict, second.trace) == (first.verdict, first.trace):
         return first

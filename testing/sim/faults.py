@@ -36,6 +36,8 @@ DOWNTIME_S: Final = 1.0
 
 
 class Faults:
+    """Injects one seed's faults into the cluster and the programs, at random virtual times."""
+
     def __init__(self, cluster: Cluster, programs: list[Program], chance: Random) -> None:
         self.count = 0
         self._cluster = cluster
@@ -104,7 +106,7 @@ class Faults:
         kernel.scheduler.at(at, strike)
 
     def _strike_soon(self, kind: str) -> None:
-        """Strike now, or while the next write is under way: by chance that would be rare."""
+        """Strike now, or during the next write, which chance alone would rarely hit."""
         strike = partial(self._strike, kind)
         if self._chance.random() < 0.5:
             strike()
@@ -186,7 +188,7 @@ class Faults:
             if kind == "pause-program":
                 long_s = LONG_PAUSE_S * chance.uniform(0.9, 1.1)
                 strike = partial(self._pause, program, chance.choice((span_s, span_s, long_s)))
-            # Mostly just after it did something: that is when a program has not yet noted it.
+            # Usually just after an effect, when the program has not yet recorded it.
             effects = chance.choice((0, 1, 1, 2, 3, 5))
             program.process.doom(strike, effects, int(2 ** chance.uniform(0, 4)) - 1)
 

@@ -78,7 +78,7 @@ class Judge:
             kernel.sleep(LOOK_S)
 
     def _has_work_left(self) -> bool:
-        """Return whether a group lags: what it repeats may yet break a check that passes now."""
+        """Return whether a group lags: its redeliveries may yet break a check that passes now."""
         if all(program.is_done for program in self._programs):
             return False
         try:

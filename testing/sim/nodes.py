@@ -45,7 +45,7 @@ EXPECTED_ERRORS: Final = (
     "fetched snapshot is invalid",
     "cannot write an audit event to _audit",
 )
-"""Errors that a sound node logs under faults; any other one fails the seed."""
+"""Errors that a healthy node logs under faults; any other one fails the seed."""
 
 
 class Disk(SimDisk):
@@ -163,7 +163,7 @@ class Node:
         self.disk = Disk(cluster.synced)
         self.process: NodeProcess | None = None
         self.is_lost = False
-        """True if the machine is gone for good."""
+        """True if the machine is lost permanently."""
 
     @property
     def replica(self) -> Replica | None:

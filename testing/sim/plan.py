@@ -35,7 +35,7 @@ FAULTS: Final = {
 REPLACEMENTS: Final = ("restore", "make-anew")
 """The faults that lose acknowledged records."""
 LASTING_FAULTS: Final = (*REPLACEMENTS, "lose-node")
-"""The faults that a sound program need not survive. A seed has one of those named, once."""
+"""The faults that a correct program need not survive. A seed has one of those named, once."""
 USUAL_FAULTS: Final = [name for name in FAULTS if name not in LASTING_FAULTS]
 
 

@@ -36,8 +36,13 @@ _ADDRESS: Final = re.compile(r"0x[0-9a-f]{8,}")
 
 
 class Play:
+    """One run of one seed: the cluster, the scenario's programs, the faults and the history.
+
+    A run ends by calling `report` with its outcome, which does not return.
+    """
+
     def __init__(self, plan: Plan, seed: int, report: Callable[[Outcome], NoReturn]) -> None:
-        """`report` is called with the outcome, by whichever thread comes to it, and exits."""
+        """`report` is called with the outcome, by whichever thread reaches it, and exits."""
         self.scenario_modules: dict[str, ModuleType] = {}
         self._plan = plan
         self._seed = seed

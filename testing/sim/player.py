@@ -1,7 +1,7 @@
-"""A process that plays seeds: `python -m cute_logger.testing.sim.player PLAN`.
+"""A process that runs seeds: `python -m cute_logger.testing.sim.player PLAN`.
 
-It reads a seed from each line of stdin, and answers with an `Outcome` as a line of JSON. Each seed
-runs in a fork, so that it finds the interpreter as every other seed did and leaves nothing behind.
+It reads a seed from each line of stdin, and responds with an `Outcome` as a line of JSON. Each seed
+runs in a fork, so that all start from the same interpreter state and leave nothing behind.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def main() -> None:
     errors = sys.stderr
     os.dup2(2, 1)  # C code may print
     _handle(signal.SIGINT, signal.SIG_DFL)
-    gc.disable()  # when it collects would depend on more than the seed
+    gc.disable()  # the timing of collections would depend on more than the seed
     try:
         _prepare(plan)
         _warm_up(json.loads(_play_in_fork(plan, 0, scratch, WARM_UP_S))["imported"])
@@ -79,7 +79,7 @@ def _warm_up(imported: list[str]) -> None:
 
 
 def _play_in_fork(plan: Plan, seed: int, scratch: str, until_s: float = math.inf) -> bytes:
-    """Return the seed's outcome as JSON; the play is broken off at the virtual time `until_s`."""
+    """Return the seed's outcome as JSON; the run is stopped at the virtual time `until_s`."""
     os.makedirs(f"{scratch}/files")
     reading, writing = os.pipe()
     child = os.fork()

@@ -122,7 +122,7 @@ class ProgramProcess(Process):
         self._producing: set[sync_client.Client] = set()
 
     def doom(self, strike: Callable[[], None] | None, effects: int = 0, turns: int = 0) -> None:
-        """Call `strike` after so many effects and then so many turns; None calls it off."""
+        """Call `strike` after the given numbers of effects and then turns; None cancels it."""
         self._doom, self._effects_left, self._turns_left = strike, effects, turns
 
     def run(self) -> None:
@@ -181,7 +181,7 @@ class ProgramProcess(Process):
         observer.after_turn()
 
     def whereabouts(self) -> str:
-        """Return the user's lines at which the threads and tasks wait, and a call under way."""
+        """Return the user's lines at which the threads and tasks wait, and any call in flight."""
         places = dict.fromkeys(
             f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno}"
             for fiber in self.fibers

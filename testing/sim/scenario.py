@@ -81,7 +81,7 @@ class Sim:
         return self._cluster.is_replaced
 
     def require_tokens(self) -> str:
-        """Have the nodes ask for access tokens; return the root token, which checks use too."""
+        """Make the nodes require access tokens; return the root token, which checks use too."""
         if kernel.process is not kernel.outside:
             raise RuntimeError("call require_tokens in simulate(sim), before the nodes start")
         return self._cluster.require_tokens()
@@ -94,11 +94,11 @@ class Sim:
         copies: int = 1,
         crashes: bool = True,
     ) -> None:
-        """Have a process call `function(*args)`, which may be an `async def`.
+        """Run `function(*args)`, which may be an `async def`, in a simulated process.
 
         A process that is killed or raises is started again; one that returns is not. With
-        `crashes=False` no fault kills or pauses it. `name` is also its machine's host name;
-        several copies are `name-1`, `name-2` and so on.
+        `crashes=False` no fault kills or pauses it. `name` is also its machine's host name; several
+        copies are `name-1`, `name-2` and so on.
         """
         if not callable(function):
             raise TypeError(f"sim.run: expected a function and its arguments, got {function!r}")
@@ -112,7 +112,7 @@ class Sim:
         copies: int = 1,
         crashes: bool = True,
     ) -> None:
-        """Have a process run `python FILE ARGS…`, otherwise like `run`.
+        """Run `python FILE ARGS…` in a simulated process; otherwise like `run`.
 
         `file` is relative to the scenario's folder; "-m" runs the module that `args` begin with.
         Each process imports your own modules for itself.
@@ -146,7 +146,7 @@ class Sim:
         self._eventually.append(Check.of(check))
 
     def note(self, text: object) -> None:
-        """Add a line to the history, in the name of the program that calls."""
+        """Add a line to the history, in the name of the calling program."""
         kernel.process.on_output(str(text))
 
     def outside(self, act: Callable[[], T]) -> Any:

@@ -65,7 +65,7 @@ class Mode:
     is_restored: bool = False
     """True if in the end a copy is taken, all machines are lost, and the copy is restored."""
     has_second_site: bool = False
-    """True if in the end two more nodes become learners far away, and take over."""
+    """True if in the end two more nodes become distant learners, and there is a site failover."""
     timing: Timing = field(default_factory=Timing)
     varies: bool = True
     """True if each seed plays only some of the faults, at its own rate and load."""

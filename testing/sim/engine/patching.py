@@ -44,7 +44,7 @@ BOUNDS: list[tuple[Any, str, Any]] = [
 ]
 """Constants of the product, made so small that a few records reach them."""
 PAGE_FAULT_SHARE = 0.01
-"""The chance that the count of page faults is another, so that look-ups go to a worker thread."""
+"""The chance that the page fault count changes, which moves look-ups to a worker thread."""
 
 
 @contextmanager

@@ -92,6 +92,11 @@ class Client(Protocol):
 
 
 class Simulation:
+    """One run of one seed: clients and faults, then healing and the final checks.
+
+    It owns the clients' history and the source of faults, and draws its randomness from the seed.
+    """
+
     def __init__(self, world: Cluster) -> None:
         self._world = world
         self._history = History()
@@ -248,10 +253,11 @@ class Simulation:
         return [leader, *(self._world.nodes[node] for node in sorted(others))]
 
     def _has_converged(self) -> bool:
-        """Tell whether the cluster is at rest.
+        """Return whether the cluster is at rest.
 
         One node leads, all members have applied and written every entry, no promotion to voter is
-        pending, the newest feature level is in use, links are settled, and all rot is repaired.
+        pending, the newest feature level is in use, links are materialized, and all rot is
+        repaired.
         """
         members = self._members()
         processes = [node.process for node in members if node.process is not None]
@@ -288,7 +294,7 @@ class Simulation:
         )
 
     def _has_substance(self) -> bool:
-        """Tell whether anything was acknowledged and read: an idle run proves nothing."""
+        """Return whether anything was acknowledged and read: an idle run proves nothing."""
         has_read = self._world.checks.reads or not self._world.mode.readers
         return bool(self._history.acked() and has_read)
 

@@ -1,7 +1,7 @@
-"""The end of a run with a second site: a cut, a take-over, the fence, and a way back or out.
+"""The end of a run with a second site: a partition, a site failover, the fence, and recovery.
 
-The first site burns down or goes on by itself. The take-over may be a rehearsal, and the second
-learner may become a third cluster. `checks/site_checks.py` has what must never happen.
+The first site is either destroyed or continues by itself. The failover may be a rehearsal, and the
+second learner may become a third cluster. `checks/site_checks.py` has the invariants.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ APPEND_EVERY_S = 0.25
 DEADLINE_S = 60.0
 """The seconds within which each step has to be done."""
 UNDERSTATED_S = 0.3
-"""Time by which a leader's word on the loss may fall short: a report may have been late."""
+"""Time by which a leader may understate the loss: a report may have been late."""
 
 
 class Failed(Exception):
@@ -39,6 +39,11 @@ class Failed(Exception):
 
 
 class Takeover:
+    """Runs a site failover at the end of a simulation, under its own `SiteChecks`.
+
+    Each step must finish within `DEADLINE_S`; the first failed check ends the run.
+    """
+
     def __init__(self, world: Cluster) -> None:
         self._world = world
         self._rng = Random(f"takeover {world.seed}")
@@ -81,7 +86,8 @@ class Takeover:
         self._pass(1.0)
         met_at, is_whole = self._world.scheduler.now, rng.random() < 0.6
         self._world.network.heal()
-        self._cut([] if is_whole else self._first[1:])  # the others have to hear it of the one
+        # the others must learn it from that one node
+        self._cut([] if is_whole else self._first[1:])
         for node in self._first:
             node.start_after(rng.uniform(0.0, 0.2))
         if is_rehearsal:
@@ -98,7 +104,7 @@ class Takeover:
             (self._way_out if rng.random() < 0.25 else self._way_back)(old, new[0])
 
     def _restart_alone(self) -> None:
-        """Take the first site's power while it cannot reach the second: its disks have to tell."""
+        """Cut the first site's power while it cannot reach the second: only its disks remember."""
         self._cut(self._first)
         for node in self._first:
             node.kill(power=True)
@@ -142,7 +148,7 @@ class Takeover:
             self._fail("lost", "a record that the new cluster has acknowledged")
 
     def _check_loss(self) -> None:
-        """Check that the leader does not say less than a take-over would lose now."""
+        """Check that the leader does not understate what a site failover would lose now."""
         leader = self._leader(self._old)
         if leader is None or leader.process is None or self._successor.process is None:
             return

@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 STATEMENT_S: Final = 0.0002
 BUSY_S: Final = 0.005
-"""Pause before a statement is tried again that found the database locked."""
+"""Pause before retrying a statement that found the database locked."""
 
 _connect: Final = sqlite3.connect
 

@@ -99,7 +99,7 @@ class Process:
         return fiber
 
     def end(self, *, power: bool = False) -> None:
-        """End at once, as by `kill -9`; with `power` the machine goes too and tells nobody."""
+        """End at once, as by `kill -9`; with `power` the machine goes down too, silently."""
         if power:
             self.machine.has_power = False
             self.machine.boots += 1
@@ -192,7 +192,7 @@ class Fiber(greenlet):  # type: ignore[misc]  # greenlet has no types
 
 
 class Signal:
-    """A place where threads wait for a condition; whoever changes the condition calls `notify`."""
+    """A condition variable: threads wait on it, and whoever changes the state calls `notify`."""
 
     __slots__ = ("_waiting",)
 

@@ -109,7 +109,7 @@ def send_signal(process: Process, number: int) -> bool:
 
 
 def _kill(pid: int, number: int) -> None:
-    """Signal the running process; the real `os.kill` would hit whoever really has its id."""
+    """Signal the running process; the real `os.kill` would hit a real process with that id."""
     process = kernel.process
     if pid != process.pid or process is kernel.outside:
         kernel.refuse("signals to other processes are not simulated: the faults kill programs")

@@ -108,7 +108,7 @@ class Endpoint:
         self._is_probing = False
         process.held[self.close] = None
 
-    # ---- what programs ask
+    # ---- calls from programs
 
     def events(self, wanted: int) -> int:
         """Return those of the `wanted` poll events that are pending."""

@@ -1,6 +1,6 @@
 """A Kafka consumer that follows leader epochs (KIP-320), as the Java client and librdkafka do.
 
-It is written by hand, because aiokafka knows no epochs and kafka-python forgets its own.
+It is implemented here because aiokafka has no leader epochs and kafka-python forgets its own.
 """
 
 from __future__ import annotations

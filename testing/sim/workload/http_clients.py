@@ -53,7 +53,7 @@ async def post(ledger: Ledger) -> None:
 
 
 async def _read(ledger: Ledger, http: ClientSession, query: dict[str, str], offset: int) -> None:
-    """Check that a read with `query` shows `offset`, if it is answered."""
+    """Check that a read with `query` returns `offset`, if it succeeds."""
     with suppress(ClientError, TimeoutError):
         async with http.get(_records_url(ledger), params={**query, "offset": -3}) as got:
             page = await got.json()

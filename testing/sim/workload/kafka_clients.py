@@ -75,7 +75,7 @@ async def transact(ledger: Ledger) -> None:
 
 
 class _Handover(ConsumerRebalanceListener):  # type: ignore[misc]  # aiokafka has no types
-    """Holds a rebalance up while `busy`: aiokafka would repeat a commit in the next generation."""
+    """Delays a rebalance while `busy`: aiokafka would retry a commit in the next generation."""
 
     def __init__(self) -> None:
         self.busy = asyncio.Lock()
@@ -109,7 +109,7 @@ class _Members(Reader):
 
 
 class KafkaGroup(_Members):
-    """A group that commits each record. No commit is lost, and none is taken from a stranger."""
+    """A group that commits each record. No commit is lost, or accepted from a non-member."""
 
     _committed = 0
 
@@ -132,7 +132,7 @@ class KafkaGroup(_Members):
                 assert stored >= committed, f"{committed} was committed, and {stored} is stored"
 
     async def _straggle(self) -> None:
-        """Try to move the group back, as a member does that was thrown out and has not heard."""
+        """Try to move the group back, like a member that was evicted and has not noticed."""
         client = AIOKafkaClient(**_settings(self._ledger))
         commit = OffsetCommitRequest(self._name, 1, "thrown-out", -1, [(EVENTS, [(0, 0, "")])])
         await client.bootstrap()

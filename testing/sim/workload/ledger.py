@@ -1,7 +1,7 @@
-"""The answers that clients of any protocol got, and the checks that they are all true.
+"""The responses that clients of any protocol got, and the checks that they are all true.
 
-Every record has a value of its own, so a value says which append it came from. When the
-cluster is replaced, all promises about older values end, and readers need only get the new ones.
+Every record has a unique value, which identifies its append. When the cluster is replaced, all
+guarantees about older values end, and readers need only get the new ones.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Ledger:
 
     @property
     def end(self) -> int:
-        """The offset behind the newest record that was acknowledged or read."""
+        """The offset after the newest record that was acknowledged or read."""
         return max(self._places[self._letter], default=-1) + 1
 
     @property
@@ -78,7 +78,7 @@ class Ledger:
         return b"%s%d" % (self._letter, self._count)
 
     def placed(self, offset: int | None, value: bytes | None) -> None:
-        """Note that a client was told `value` is at `offset`, by a receipt or by a read."""
+        """Record that a receipt or a read showed `value` at `offset`."""
         assert offset is not None
         assert value is not None, f"a record without a value at {offset}"
         if self.current([value]):
@@ -92,7 +92,7 @@ class Ledger:
         self.placed(offset, value)
 
     def written(self, value: bytes) -> None:
-        """Note that a client was told `value` is written, but not where."""
+        """Record that `value` was acknowledged, without an offset."""
         self._written.add(value)
 
     def together(self, values: Iterable[bytes]) -> None:
@@ -100,11 +100,11 @@ class Ledger:
         self._together.append(set(values))
 
     def refused(self, value: bytes) -> None:
-        """Note that a client was told `value` is certainly not written."""
+        """Record that `value` was refused, and is certainly not written."""
         self._refused.add(value)
 
     async def check(self, log: AsyncClient) -> list[bytes | None]:
-        """Return the stream's values, after comparing them with all that clients were told."""
+        """Return the stream's values, after comparing them with all responses that clients got."""
         told, written = dict(self._places[self._letter]), self.current(self._written)
         values = await values_of(log, EVENTS)
         for offset, value in told.items():
@@ -142,7 +142,7 @@ class Reader(ABC):
         """Read for ever, as one process; may be an `async def`."""
 
     def got(self, offset: int | None, value: bytes | None, lowest: int) -> None:
-        """Note a record, which skips none, and repeats none below the offset `lowest`."""
+        """Record a delivery, which must skip nothing, and repeat nothing below `lowest`."""
         self._ledger.placed(offset, value)
         assert offset is not None
         if not self._ledger.is_replaced:

@@ -98,7 +98,7 @@ class Subscriber(Reader):
     copies = 1
 
     def run(self) -> None:
-        # That node may be gone before it has told of the others: the next start tries another.
+        # That node may be gone before it has listed the others: the next start tries another.
         patience = threading.Timer(FIRST_RECORD_S, os._exit, [1])
         patience.daemon = True
         patience.start()

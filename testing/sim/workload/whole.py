@@ -53,7 +53,7 @@ LOOK_S: Final = 0.05
 EPOCH_ZERO_S: Final = 1_735_689_600
 """2025-01-01, from which a new stream's leader epoch counts the seconds.
 
-The check does not ask `FirstEpochs`: a bug in there would excuse itself.
+The check does not use `FirstEpochs`: a bug there would hide itself.
 """
 EXPLAINED: Final = (
     *(AssertionError, KafkaError, LeaseLost, OutcomeUnknown),
@@ -112,7 +112,7 @@ def _set_up(ledger: Ledger, replaced: threading.Event) -> None:
 
 
 def _watch(sim: Sim, ledger: Ledger, replaced: threading.Event) -> None:
-    """Set `replaced` when the cluster is, before the other one serves."""
+    """Set `replaced` once the cluster is replaced, before the new one serves requests."""
     while not ledger.is_replaced:
         replicas = [node.replica for node in sim._cluster.nodes if node.replica is not None]
         epochs = [

@@ -1,6 +1,6 @@
-"""Checks of timestamps and of retention by age, whatever one node's wall clock says.
+"""Checks of timestamps and of retention by age, regardless of any one node's wall clock.
 
-- No append is stamped further ahead of the right time than `CLOCK_OFFSET_MAX_MS`.
+- No append is stamped more than `CLOCK_OFFSET_MAX_MS` ahead of the true time.
 - A record is not removed by age before it has that age; after that it is, even without appends.
 """
 
@@ -51,7 +51,7 @@ class Ages:
 
     @staticmethod
     def are_over(machine: StateMachine) -> bool:
-        """Tell whether retention has removed all segments of the aged stream."""
+        """Return whether retention has removed all segments of the aged stream."""
         stream = machine.streams.get(AGED_STREAM)
         return stream is None or not len(stream.segments)
 

@@ -1,15 +1,15 @@
 """The invariants of a cluster, checked after every step of a simulation.
 
 - In a term there is at most one leader, and it has every entry that was committed in earlier terms.
-- A node's term never goes back behind one in which it has voted or acknowledged entries.
+- A node's term never falls below one in which it has voted or acknowledged entries.
 - At one Raft index every node applies the same entry with the same results, also after a restart.
 - When an append is acknowledged, its entry would survive a power loss of all nodes on a majority.
-- A linearizable read shows all that was acknowledged before it began, a read with a token the
-  append that gave the token; nothing that a node has shown goes away again.
+- A linearizable read returns everything acknowledged before it began, and a read with a token
+  returns the append that produced the token. Nothing that a node has returned disappears.
 - Groups, leases and transactions follow their rules in log order (`group_model.py`).
 - Time follows the majority's clocks, and no record is removed before its age (`ages.py`).
 - Every node knows when it has caught up with what was committed before it started.
-- No node meets a feature level or a command that its build does not know.
+- No node meets a feature level or a command that its build does not support.
 - A node dies only of a fault injected into its disk, and then sends nothing more.
 
 `history.py` has the checks that are possible only at the end of a run.
@@ -77,6 +77,12 @@ class Seen:
 
 
 class Checks:
+    """Checks the invariants listed above, and collects their violations.
+
+    It owns the reference history: each entry and batch as the first node applied it, the leader of
+    each term, and what was acknowledged. Every node is compared against that.
+    """
+
     def __init__(self, world: World, nodes: Mapping[str, SimNode]) -> None:
         self.violations: list[Violation] = []
         self.acked_index = 0
@@ -84,7 +90,7 @@ class Checks:
         self.acked_ends: dict[str, int] = {}
         """The offset after the newest acknowledged record, by stream."""
         self.created: set[str] = set()
-        """The streams whose creation was acknowledged, and that nobody deletes."""
+        """The streams whose creation was acknowledged, and that are never deleted."""
         self.checked_durable = 0
         self.reads = 0
         self.leaders: dict[int, str] = {}
@@ -251,7 +257,7 @@ class Checks:
         self.promised(receipt.index, receipt.term)
 
     def promised(self, index: int, term: int) -> None:
-        """Note that a client was told an entry is committed; check a sample for durability."""
+        """Record that a client learned an entry is committed; check a sample for durability."""
         self.acked_index = max(self.acked_index, index)
         is_drawn = self._world.rng.random() < self._world.mode.durability_share
         if is_drawn and not self._world.is_set_back:  # one node votes alone after a restore
@@ -265,7 +271,7 @@ class Checks:
             self.violate("acknowledged before it was durable", text)
 
     def _survives(self, node: SimNode, index: int, term: int) -> bool:
-        """Tell whether the entry would survive a power loss now that kept nothing unsynced."""
+        """Return whether the entry would survive a power loss now that kept nothing unsynced."""
         disk = node.disk.synced_only(without="streams")
         if not disk.exists(f"{DATA}/wal"):
             return False

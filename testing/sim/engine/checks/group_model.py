@@ -1,17 +1,17 @@
 """A reference model of groups, leases and transactions.
 
-The model is told of every entry once, in log order, with the state machine's answer. It has the
-rules in their plainest form and none of the machine's tables, and reports where the two disagree:
+The model receives every entry once, in log order, with the state machine's result. It implements
+the rules in their simplest form, without the machine's tables, and reports where the two disagree:
 
-- A commit under a lease counts until a newer lease is given for its group and stream; it never goes
-  back.
-- A commit without a lease counts unless somebody's lease has not expired.
-- A commit that names a stream id does not count in another stream of the same name.
-- A lease is given to one member at a time, under a number larger than all before it.
-- A transaction takes effect whole or not at all, each part judged after the earlier ones; and once
+- A commit under a lease is accepted until a newer lease is granted for its group and stream; it
+  never moves the offset back.
+- A commit without a lease is accepted unless there is an unexpired lease.
+- A commit that names a stream id is refused in another stream of the same name.
+- A lease is granted to one member at a time, with a larger id than all before it.
+- A transaction is atomic, each part is validated after the earlier ones, and it takes effect once
   per idempotency key.
 - A producer's transaction is committed if it is open, and the producer has the newest epoch.
-- No new producer gets an id that another one had.
+- Producer ids are never reused.
 """
 
 from __future__ import annotations
@@ -81,9 +81,15 @@ _NOTHING = Held()
 
 
 class GroupModel:
+    """The expected state of groups, leases and producers, derived from the commands alone.
+
+    It keeps each position's history by Raft index, so a node can be checked at any applied index.
+    It also feeds the job model and the Kafka model.
+    """
+
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.committed: set[tuple[int, str, str, int]] = set()
-        """Every commit that counted: Raft index, group, stream, offset."""
+        """Every accepted commit: Raft index, group, stream, offset."""
         self.jobs = JobModel(violate)
         self.kafka = KafkaModel(violate)
         self._violate = violate
@@ -93,7 +99,7 @@ class GroupModel:
         self._ends: dict[str, int] = {}
         """The next offset of each existing stream."""
         self._ids: dict[str, str] = {}
-        """The id of each stream, as its creator was told."""
+        """The id of each stream, as returned to its creator."""
         self._limits: dict[str, int] = {}
         """The record size limit in bytes of each stream whose limit was altered."""
         self._done: dict[str, tuple[int, bytes]] = {}
@@ -137,7 +143,7 @@ class GroupModel:
         return past[at - 1][1] if at else None
 
     def applied(self, index: int, command: Command, result: Any) -> Command:
-        """Judge a command's result; return the command, or the transaction that it stands for."""
+        """Check a command's result; return the command, or the transaction that it represents."""
         self._index = index
         if isinstance(command, KafkaCommand):
             command = self.kafka.applied(command, result, self._log_ms or 0) or command
@@ -199,7 +205,7 @@ class GroupModel:
             self._put((GROUP, STREAM), Held(self.jobs.offset))
 
     def _expect(self, verdict: Verdict, result: Any, kind: str) -> None:
-        """Report an answer that is not the `verdict`; `kind` names a missing or wrong refusal."""
+        """Report a result that is not the `verdict`; `kind` names a missing or wrong refusal."""
         given = type(result) if isinstance(result, Refused) else None
         if given is not verdict:
             kind = "refused for no reason" if given is not None and verdict is None else kind

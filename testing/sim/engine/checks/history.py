@@ -1,6 +1,6 @@
-"""The history of clients' appends and answers, checked against the streams at the end.
+"""The history of clients' appends and responses, checked against the streams at the end.
 
-This module is pure and knows nothing of the simulator: it also judges drills on real clusters.
+This module is pure and independent of the simulator: it also checks drills on real clusters.
 """
 
 from __future__ import annotations
@@ -85,7 +85,7 @@ class History:
         if operation.outcome != Outcome.ACKED:
             return
         receipt = operation.receipt
-        if receipt is None:  # only that it was done is known
+        if receipt is None:  # it is known to have succeeded, but not where
             if not found:
                 violate("lost", f"{name}, acknowledged at {operation.ended_at:.6f}")
             return

@@ -1,13 +1,14 @@
 """A reference model of job queues, part of `group_model.py`.
 
-The model is told of every entry, has the rules in their plainest form, and reports where the state
-machine's answers differ.
+The model receives every entry, implements the rules in their simplest form, and reports where the
+state machine's results differ.
 
-- A worker gets the oldest records that nobody holds, and of one key only the oldest not yet done.
+- A worker gets the oldest records that no worker holds, and per key only the oldest unfinished one.
 - A record that is done is never handed out again; every other one is.
 - A worker whose lease has expired may still finish a record, until another worker gets it.
-- An attempt is a record that was begun. Workers that fell silent without having surely begun it
-  count as one attempt together, and only once a worker that had begun it fell silent too.
+- An attempt counts once a record is started. Workers that timed out without certainly having
+  started it count as one attempt together, and only once a worker that had started it timed out
+  too.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from cute_logger.storage.batches.record import decode_rows
 
 GROUP = "workers"
 STREAM = "jobs"
-"""The stream that workers share; nobody trims or compacts it."""
+"""The stream that workers share; it is never trimmed or compacted."""
 
 
 @dataclass(slots=True)
@@ -38,11 +39,11 @@ class Open:
     tried: int = 0
     """The number of attempts whose end a worker reported."""
     silences: list[bool] = field(default_factory=list)
-    """One flag per worker that fell silent since: whether it had begun the record."""
+    """One flag per worker that has timed out since: whether it had started the record."""
 
     @property
     def attempts(self) -> int:
-        """The number of attempts, including the one under way."""
+        """The number of attempts, including the one in progress."""
         uncounted = any(self.silences) and not self.silences[0]
         return self.tried + sum(self.silences) + uncounted + (self.lease > 0)
 
@@ -62,6 +63,8 @@ class Open:
 
 
 class JobModel:
+    """The expected open and finished jobs of `STREAM`, checked against each worker's result."""
+
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.done: set[int] = set()
         self._violate = violate
@@ -92,7 +95,7 @@ class JobModel:
                 self._read_to = offset + 1
 
     def has(self, lease: int, offsets: Iterable[int]) -> bool:
-        """Tell whether all `offsets` were handed out under `lease`, and to nobody since."""
+        """Return whether all `offsets` were last handed out under `lease`."""
         return all(
             lease and each in self._open and self._open[each].lease == lease for each in offsets
         )

@@ -1,12 +1,12 @@
-"""A reference model of Kafka's rosters and of transactions whose parts are held.
+"""A reference model of Kafka group metadata and of open Kafka transactions.
 
-Like `group_model.py`, which feeds it, it has the rules in their plainest form:
+Like `group_model.py`, which feeds it, it implements the rules in their simplest form:
 
-- A member's commit counts only if the newest roster has the member and its generation.
+- A member's commit is accepted only if the newest group metadata has the member and its generation.
 - A commit writes each batch and offset that was accepted since the last end, once and in order,
-  whether it was in memory or in a side stream.
+  whether it was in memory or in a staging stream.
 - No transaction is committed while a part is refused, after its timeout, or after a restore.
-- A node keeps a side stream until its own files have no link to it.
+- A node keeps a staging stream until its own files have no link to it.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ class Open:
 
 
 def by_batch(result: TransactionReceipt, sent: Sequence[tuple[str, int]]) -> TransactionReceipt:
-    """Return a commit's receipt with one part for each batch: a side stream has one for all.
+    """Return a commit's receipt with one part per batch: a staging stream has one part for all.
 
     `sent` has each batch's stream and count. The result has no parts if the records differ.
     """

@@ -22,7 +22,7 @@ _BODY_BYTES_MAX = 1 << 20
 
 
 class KeyedRecords:
-    """A record of every append to a compacted stream, to judge what may be missing."""
+    """A record of every append to a compacted stream, to decide what may be missing."""
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate

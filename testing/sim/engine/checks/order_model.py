@@ -1,4 +1,4 @@
-"""A model of the one order: every batch that was ever appended, as the receipts tell it."""
+"""A model of the global order: every batch that was ever appended, according to the receipts."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class OrderModel:
         self.moved: set[int] = set()
         """Ids of the streams that were compacted below feature level 6, which moves records."""
         self.early: set[int] = set()
-        """Ids of the streams with records from below that level, whose gaps may be told too long.
+        """Ids of streams with records from below that level, whose gaps may be reported too long.
         """
         self._records: list[Placed] = []
         self._is_numbered = False
@@ -38,7 +38,7 @@ class OrderModel:
             self.moved.add(command.stream_id)
         elif isinstance(command, CompactStream) and command.run and not command.run.keeps_places:
             self.moved.add(command.stream_id)  # it was planned before the level rose
-        # A large Kafka transaction has one receipt for each linked partition, behind the others.
+        # A large Kafka transaction has one receipt for each linked partition, after the others.
         for receipt in result.appends if isinstance(result, TransactionReceipt) else [result]:
             if isinstance(receipt, Receipt) and not receipt.duplicate:
                 self._appended(receipt)
@@ -49,7 +49,7 @@ class OrderModel:
             record = Placed(receipt.index, stream_id, offset, receipt.stream)
             if self._is_numbered:
                 self._records.append(record)
-            else:  # within an entry these go by their streams
+            else:  # within an entry these are ordered by stream
                 insort(self._records, record)
                 self.early.add(stream_id)
 

@@ -1,9 +1,9 @@
-"""The invariants of several clusters of one origin, which run side by side after a take-over.
+"""The invariants of clusters of one origin that run side by side after a site failover.
 
 - Each cluster by itself has one leader in a term, and one entry at a Raft index.
 - Only a cluster that was replaced is fenced.
-- A fenced node acknowledges nothing. Once it has said so, it neither leads nor serves, also after
-  restarts, until an operator lifts the fence.
+- A fenced node acknowledges nothing. Once it has reported the fence, it neither leads nor serves,
+  also after restarts, until an operator lifts the fence.
 """
 
 from __future__ import annotations

@@ -1,1 +1,1 @@
-"""Simulated clients: they append, read, consume, search, and note what they were told."""
+"""Simulated clients: they append, read, consume and search, and record the responses."""

@@ -71,7 +71,7 @@ CONFIGS: dict[str, dict[str, int | str | bool]] = {
     PASSING_STREAMS[1]: {**KEYED_CONFIG, **PASSING_CONFIG, "cleanup.policy": "compact,delete"},
 }
 AGAIN_SHARE = 0.1
-"""The share of acknowledged appends that are sent again, as if the answer had been lost."""
+"""The share of acknowledged appends that are sent again, as if the response had been lost."""
 
 STALE = (OutOfOrderSequence, ProducerExpired, ProducerFenced)
 """The refusals that make a producer register again after a restore."""
@@ -80,7 +80,7 @@ Then = Callable[[Any], None]
 
 
 class Caller:
-    """A client that sends commands to the node that it takes for the leader."""
+    """A client that sends commands to the node that it believes to be the leader."""
 
     def __init__(self, world: Cluster, rng: Random) -> None:
         self.world = world
@@ -259,7 +259,7 @@ class Appender(Caller):
         self.world.trace.add(f"append {operation.number}: {outcome.value} {operation.receipt}")
 
     def _is_final(self, outcome: Any) -> bool:
-        """Tell whether the outcome is a refusal that a retry cannot change."""
+        """Return whether the outcome is a refusal that a retry cannot change."""
         if isinstance(outcome, RecordTooLarge):
             return False  # limits are raised again
         if isinstance(outcome, UnknownStream):
@@ -357,5 +357,5 @@ def batch_of(
 
 
 def is_decided(outcome: Any) -> bool:
-    """Tell whether the state machine itself refused the command, as it would again."""
+    """Return whether the state machine itself refused the command, as it would again."""
     return isinstance(outcome, Refused) and type(outcome) is not Refused and not outcome.retriable

@@ -38,6 +38,11 @@ class Claim:
 
 
 class Claimer(Caller):
+    """A client that claims keys with conditional appends, and verifies each outcome.
+
+    It remembers the offset at which it last saw each key, and uses that as the condition.
+    """
+
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)
         self._number = number

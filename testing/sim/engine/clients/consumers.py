@@ -62,6 +62,11 @@ class Whole:
 
 
 class Consumer(Caller):
+    """A group member that takes leases, commits offsets and writes transactions.
+
+    It checks its acknowledged commits, and random nodes' groups, against the group model.
+    """
+
     def __init__(self, world: Cluster, rng: Random, history: History, number: int) -> None:
         super().__init__(world, rng)
         self._history = history

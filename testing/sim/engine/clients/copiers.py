@@ -57,6 +57,11 @@ Make: TypeAlias = Callable[[int], Command]
 
 
 class Copier(Caller):
+    """A Kafka producer that runs one transaction at a time, sending each part separately.
+
+    It owns its id, epoch and sequences, and records its appends in the history.
+    """
+
     def __init__(self, world: Cluster, rng: Random, history: History) -> None:
         super().__init__(world, rng)
         self._history = history
@@ -81,7 +86,7 @@ class Copier(Caller):
         self._send(self._rebalance(), lambda _: self._next())
 
     def _send(self, make: Make, then: Then) -> None:
-        """Send a command until the state machine has answered it, and sometimes once more."""
+        """Send a command until the state machine returns a result, and sometimes once more."""
 
         def command(node: SimNode) -> Command:
             return make(node.wall_ms())

@@ -1,7 +1,7 @@
 """Clients that read by a query on any node, then append only if nothing new matches it.
 
-Their events have a type and tags, each with a secondary index that changes its kind now and then.
-Searches, appends and refusals are judged by a plain look at all events that were ever applied.
+Their events have a type and tags, each with a secondary index that occasionally changes its kind.
+Searches, appends and refusals are checked by a plain scan of all events that were ever applied.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ VALUES = {"type": ("A", "B", "C"), "tag": ("p", "q", "r", "ä")}
 """The values of each index; JSON spells the last tag with an escape."""
 DECIDE_EVERY_S = 0.3
 EVENTS_MAX = 3
-"""The number of events in one append, at most."""
+"""The maximum number of events in one append."""
 REDEFINE_SHARE = 0.03
 LOOKED_BACK_MAX = 60
-"""The number of the newest events that a search or a condition is about, at most."""
+"""The maximum number of the newest events that a search or a condition covers."""
 STALE_SHARE = 0.15
 """The share of conditions that begin further back than where their search ended."""
 
@@ -57,6 +57,11 @@ class Decision:
 
 
 class Decider(Caller):
+    """A client that searches by query and then appends with that query as its condition.
+
+    It checks every search result, receipt and refusal against the applied events.
+    """
+
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)
         self._number = number
@@ -67,7 +72,7 @@ class Decider(Caller):
         self.create(STREAM, CONFIG, self._look_soon)
 
     def _look_soon(self) -> None:
-        # By the clock: a search ends without a word if its node dies.
+        # On a timer: a search never returns if its node dies.
         if not self.world.is_healing:
             self.later(self.rng.expovariate(1 / DECIDE_EVERY_S), self._look_soon)
             node = self.world.nodes[self.rng.choice(self.world.node_ids)]

@@ -115,6 +115,8 @@ class IndexUser(Caller):
 
 
 class Searcher:
+    """A client that searches on random nodes, and checks the results against committed records."""
+
     def __init__(self, world: Cluster, rng: Random) -> None:
         self._world = world
         self._rng = rng

@@ -21,6 +21,6 @@ def kafka_body(records: Sequence[Record]) -> bytes:
 
 
 def knows_kafka(node: SimNode | None, level: int = levels.KAFKA) -> bool:
-    """Tell whether the node has applied a feature level, by default that of Kafka's batches."""
+    """Return whether the node has applied a feature level, by default that of Kafka's batches."""
     process = node.process if node is not None else None
     return process is not None and process.recovered.machine.feature_level >= level

@@ -28,7 +28,7 @@ TOMBSTONE_SHARE = 0.15
 
 
 class KeyedAppender(Caller):
-    """A client that appends small keyed batches, repeating each until it is acknowledged."""
+    """A client that appends small keyed batches, retrying each until it is acknowledged."""
 
     def __init__(self, world: Cluster, rng: Random, number: int) -> None:
         super().__init__(world, rng)

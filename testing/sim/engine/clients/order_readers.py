@@ -1,8 +1,8 @@
-"""A client that reads many streams in the one order, each page from another node.
+"""A client that reads many streams in the global order, each page from another node.
 
 - A page has the model's records of its range, in the model's order and at its Raft indexes.
-- A record that is missing was removed by compaction, or a gap tells of it.
-- A gap is told only to a reader who has missed something.
+- A missing record was removed by compaction, or is reported in a gap.
+- A gap is reported only to a reader that has missed something.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class OrderReader:
         self._rng = rng
         self._patterns = Patterns(rng.choice(PATTERNS))
         self._after = 0
-        """The place from which it follows; other pages begin anywhere."""
+        """The position from which it follows; other pages begin anywhere."""
 
     def begin(self) -> None:
         if self._world.is_healing:
@@ -132,7 +132,7 @@ def _is_removed(streams: dict[int, Stream], record: Placed) -> bool:
 
 
 async def _is_there(process: Process, streams: dict[int, Stream], record: Placed) -> bool:
-    """Tell whether a read of its stream finds the record, which compaction has left then."""
+    """Return whether a read of its stream finds the record, so that compaction has kept it."""
     if _is_removed(streams, record):
         return False
     with suppress(OffsetTrimmed):

@@ -98,7 +98,7 @@ class Remaker(Caller):
         self._until_done(lambda node: DeleteStream(STREAM, node.wall_ms()), deleted)
 
     def _read(self) -> None:
-        """Read the whole stream on any node; go on after the answer, a time-out, or at once."""
+        """Read the whole stream on any node; continue after the response, a timeout, or at once."""
         going_on = [self._next]
 
         def go_on() -> None:

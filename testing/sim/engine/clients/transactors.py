@@ -1,7 +1,7 @@
 """A transactional Kafka producer: its transactions appear whole and once, or not at all.
 
 It does what the leader's front end does for such a client below feature level 6
-(`api/producers.py`): the log is told that a transaction begins, and gets its records at the end.
+(`api/producers.py`): it logs the begin of a transaction, and its records at the end.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class Transactor(Caller):
                 self.call(_registration, partial(self._taken_over, operations))
             else:
                 self._commit(operations, self._holder)
-        elif isinstance(outcome, TransactionEnded):  # it was opened, and the answer lost
+        elif isinstance(outcome, TransactionEnded):  # it was opened, and the response was lost
             self._mark(False, lambda _: self._next())
         else:
             self.begin()
@@ -92,7 +92,7 @@ class Transactor(Caller):
         self.call(partial(_command, operations, holder), partial(self._ended, operations, holder))
 
     def _ended(self, operations: list[Operation], holder: Holder, outcome: Any) -> None:
-        """Handle a commit's outcome; after a lost answer, commit again or abort to learn it."""
+        """Handle a commit's outcome; after a lost response, commit again or abort to learn it."""
         if isinstance(outcome, TransactionReceipt):
             for operation, receipt in zip(operations, outcome.appends, strict=True):
                 operation.receipt = receipt

@@ -270,7 +270,7 @@ class Faults:
         """Restart a majority, or all but `keeper`, on empty disks; mount their own ones later."""
         nodes = self._world.nodes.values()
         if keeper.process is None or not keeper.process.core.applied_index():
-            return  # it may not know of the cluster yet, and then nobody would
+            return  # it may not know of the cluster yet, and then no node would
         if len(self._intact(keeper.process.core.members.newest)) < len(nodes):
             return  # with fewer voters the keeper could go on, and take in the empty disks
         others = [node for node in nodes if node is not keeper]

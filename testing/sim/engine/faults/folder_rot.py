@@ -1,8 +1,8 @@
 """Bit rot in a node's own files: its write-ahead log, its checkpoint, its marks.
 
-No other node has these byte for byte, so they cannot be repaired by a copy. The node has to notice,
-and either rewrite them from memory or come back with an empty disk. The very end of the log is
-spared: rot there cannot be told from a torn write.
+No other node has these byte for byte, so they cannot be repaired from a copy. The node must detect
+the damage, and either rewrite them from memory or rejoin with an empty disk. The very end of the
+log is spared: rot there is indistinguishable from a torn write.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ class FolderRot:
 
 
 def _has_recovered(struck: StruckFolder) -> bool:
-    """Tell whether the node has completed a start, and so read its folder, since the damage."""
+    """Return whether the node has completed a start, and so read its folder, since the damage."""
     return struck.node.process is not None and struck.node.life > struck.life
 
 

@@ -43,7 +43,7 @@ class OldBytes:
     def __init__(
         self, world: Cluster, rng: Random, rot: Rot, *, may_lose: Callable[[SimNode], bool]
     ) -> None:
-        """Choose the node; `may_lose` tells whether the cluster survives losing a node's data."""
+        """Choose the node; `may_lose` returns whether the cluster survives losing a node's data."""
         self._world = world
         self._rng = rng
         self._rot = rot
@@ -84,7 +84,7 @@ class OldBytes:
         node.start_after(self._rng.uniform(0.1, 1.0))
 
     def _may_forget(self, memory: Memory) -> bool:
-        """Tell whether a majority of others has the node's whole log, and its vote is unchanged."""
+        """Return whether a majority of others has the node's whole log and its vote is the same."""
         process = self._node.process
         if process is None:
             return False

@@ -26,14 +26,14 @@ RUN_BYTES_MAX = 2_000
 
 @dataclass(frozen=True, slots=True)
 class Struck:
-    """A place where a segment of one node was garbled."""
+    """A garbled range in a segment of one node."""
 
     node: SimNode
     path: str
     position: int
 
     def is_rotten(self, *, synced_too: bool) -> bool:
-        """Tell whether the file is damaged, with `synced_too` also as a power loss leaves it."""
+        """Return whether the file is damaged; with `synced_too`, also after a power loss."""
         file = self.node.disk.find_file(self.path)
         if file is None:
             return False
@@ -41,7 +41,7 @@ class Struck:
         return not (_is_sound(now) and (_is_sound(synced) or not synced_too))
 
     def is_wanted(self) -> bool:
-        """Tell whether the segment is in use: deleted and trimmed ones keep their files a while."""
+        """Return whether the segment is in use: files of deleted and trimmed ones linger."""
         process = self.node.process
         if process is None:
             return True
@@ -52,7 +52,7 @@ class Struck:
         return files.generation_at(stream_id, segment.base_offset) == segment.generation
 
     def is_near(self, path: str, position: int) -> bool:
-        """Tell whether the bytes at that place could be needed to repair these."""
+        """Return whether the bytes at that position could be needed to repair these."""
         if self.path == path:
             return abs(self.position - position) < APART_BYTES
         # Compaction moves bytes between the files of a stream.
@@ -66,7 +66,7 @@ class Rot:
         self._rng = rng
         self._struck: list[Struck] = []
         self._sides: set[int] = set()
-        """The ids of the side streams that any node was seen with."""
+        """The ids of the staging streams that any node was seen with."""
 
     def strike_segment(self, node: SimNode) -> None:
         """Garble some durable bytes of a segment."""
@@ -90,7 +90,7 @@ class Rot:
         return int(path.split("/")[-2]) in self._sides
 
     def _is_near(self, struck: Struck, path: str, position: int) -> bool:
-        """Do what `Struck.is_near` does; settling also moves bytes from stream to stream."""
+        """Like `Struck.is_near`, but materializing a link also moves bytes between streams."""
         is_moved = any(
             self._is_side(source) and generation_of(target)
             for source, target in ((path, struck.path), (struck.path, path))
@@ -98,7 +98,7 @@ class Rot:
         return is_moved or struck.is_near(path, position)
 
     def watch(self, node: SimNode, path: str, position: int) -> None:
-        """Keep rot away from this place on the other nodes, as long as it is damaged here."""
+        """Keep rot away from this range on the other nodes, as long as it is damaged here."""
         self._struck.append(Struck(node, path, position))
 
     def strike_index(self, node: SimNode) -> None:

@@ -63,7 +63,7 @@ class SimLoop(asyncio.BaseEventLoop):
         raise context.get("exception") or RuntimeError(context["message"])
 
     def kill(self) -> None:
-        """Close all coroutines, as the end of the process does: none gets an answer."""
+        """Close all coroutines, as the end of the process does: none gets a result."""
         for task in self._works:
             work = task.get_coro()
             assert isinstance(work, Coroutine)

@@ -1,10 +1,10 @@
 """Connections between simulated nodes, as `peers.Peers` makes them.
 
-Every node dials every other member that it knows, speaks only on the connection it dialled, and
-turns strangers away. A connection delivers in order. It breaks when a process at either end dies,
-by a reset, or when a cut lasts longer than TCP waits; messages under way are then lost, or still
-arrive until that sender's next connection is up. A cut in one direction holds that direction's
-messages back. Every message is encoded and decoded: nothing is shared by reference.
+Every node dials every other member that it knows, sends only on the connection it dialled, and
+rejects non-members. A connection delivers in order. It breaks when a process at either end dies, on
+a reset, or when a cut outlasts TCP's timeout; messages in flight are then lost, or still arrive
+until that sender's next connection is up. A cut in one direction holds that direction's messages
+back. Every message is encoded and decoded: nothing is shared by reference.
 """
 
 from __future__ import annotations
@@ -75,6 +75,11 @@ class Connection:
 
 
 class Network:
+    """All connections and cuts between the simulated nodes.
+
+    Each ordered pair of nodes has at most one outbound connection, which delivers in order.
+    """
+
     def __init__(
         self,
         scheduler: Scheduler,
@@ -98,7 +103,7 @@ class Network:
         self._inbound: dict[tuple[str, str], Connection] = {}
         self._cut_until: dict[tuple[str, str], float] = {}
         self._guests: set[tuple[str, str]] = set()
-        """(host, guest) pairs: the host answers the guest, although it lists no such member."""
+        """(host, guest) pairs: the host responds to the guest, although it is not a member."""
 
     def add(self, node: Endpoint) -> None:
         self._nodes[node.id] = node

@@ -36,6 +36,12 @@ from .world import World
 
 
 class SimNode(Machine):
+    """A simulated machine and the node process that runs on it, across restarts.
+
+    It starts, pauses and kills the process. `enter` runs steps inside the process; a step that is
+    bound to an earlier `life` is dropped, and steps wait while the process is paused.
+    """
+
     def __init__(self, node_id: str, world: World, clock: NodeClock) -> None:
         super().__init__(node_id, world)
         self.life = 0
@@ -197,7 +203,7 @@ class SimNode(Machine):
             self.disk.end_process()
 
     def stop(self) -> None:
-        """Shut down cleanly: hand leadership over, take a checkpoint, close."""
+        """Shut down cleanly: transfer leadership, take a checkpoint, close."""
         process = self.process
         if process is None or process.is_stopping:
             return
@@ -346,7 +352,7 @@ class SimNode(Machine):
 
 
 def ignore(accepted: bool) -> None:
-    """Discard whether a hand-over was accepted, so that a step returns None."""
+    """Discard whether a leadership transfer was accepted, so that a step returns None."""
 
 
 def _raise_if_interrupted(error: BaseException) -> None:

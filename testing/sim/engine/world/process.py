@@ -34,6 +34,6 @@ class Process:
         self.jobs.attach(engine)
 
     def close(self) -> None:
-        """Close the event loop and the secondary indexes; no coroutine gets an answer."""
+        """Close the event loop and the secondary indexes; no coroutine gets a result."""
         self.loop.kill()
         self.recovered.index_files.close()

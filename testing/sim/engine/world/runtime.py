@@ -36,10 +36,15 @@ class Host(Protocol):
         """End the process, which the disk stopped in the middle of a job."""
 
     def job_failed(self, error: BaseException) -> None:
-        """Judge an error that a job raised, after the loop was told of it."""
+        """Check an error that a job raised, after the loop was notified of it."""
 
 
 class SimRuntime:
+    """The `Runtime` of one simulated process: its timers and worker threads, in virtual time.
+
+    Each worker thread runs its jobs in order, with a random latency.
+    """
+
     def __init__(
         self,
         host: Host,

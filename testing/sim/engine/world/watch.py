@@ -38,7 +38,7 @@ class Watcher(Protocol):
 
 
 class WatchedMachine:
-    """A state machine wrapper that tells the watcher of every entry and its results."""
+    """A state machine wrapper that reports every entry and its results to the watcher."""
 
     def __init__(self, node_id: str, machine: StateMachine, checks: Watcher) -> None:
         self._node_id = node_id
