@@ -37,16 +37,6 @@ class Unwritten:
         self.is_emptied = False
         """True if all records were trimmed, so the newest segment is removed too."""
 
-    def end_segment(self) -> None:
-        self.runs.append([])
-
-    def add(self, batch: Batch, *, begins_segment: bool) -> None:
-        if begins_segment:
-            self.runs.append([])
-        self.runs[-1].append(batch)
-        self.size_bytes += batch.size
-        self.end_offset = batch.next_offset
-
 
 class DiskBacklog:
     """Applied changes that this node has not written to its segment files yet.
@@ -71,10 +61,11 @@ class DiskBacklog:
         """Committed compaction runs that are not yet applied to the files, in log order."""
         self._unwritten_bytes_max = unwritten_bytes_max
 
-    @property
-    def is_full(self) -> bool:
-        """True if the backlog is so large that apply must pause."""
-        return self.unwritten_bytes >= self._unwritten_bytes_max or self.has_too_many_runs
+    def has_room(self) -> bool:
+        """Return False while the backlog is so large that apply must pause."""
+        if self.unwritten_bytes >= self._unwritten_bytes_max:
+            return False
+        return not (self.compactions and self.has_too_many_runs)  # saves a call for each entry
 
     @property
     def has_too_many_runs(self) -> bool:
@@ -91,11 +82,16 @@ class DiskBacklog:
     def add(self, stream: Stream, batch: Batch, *, begins_segment: bool) -> None:
         """Queue a batch; until it is written, readers get it from the cache."""
         self._recent.add(stream.id, batch)
-        self.unwritten[stream.id].add(batch, begins_segment=begins_segment)
+        unwritten = self.unwritten[stream.id]
+        if begins_segment:
+            unwritten.runs.append([])
+        unwritten.runs[-1].append(batch)
+        unwritten.end_offset = batch.next_offset
+        unwritten.size_bytes += batch.size
         self.unwritten_bytes += batch.size
 
     def end_segment(self, stream: Stream) -> None:
-        self.unwritten[stream.id].end_segment()
+        self.unwritten[stream.id].runs.append([])
 
     def trim(self, stream: Stream) -> None:
         """Queue a trim of the files to the stream's log start offset."""

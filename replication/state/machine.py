@@ -137,6 +137,8 @@ class StateMachine:
     def __init__(self, recent: Recent, unwritten_bytes_max: int) -> None:
         self.recent = recent
         self.backlog = DiskBacklog(recent, unwritten_bytes_max)
+        self.ready = self.backlog.has_room
+        """Raft calls this before each entry, and applies none while it returns False."""
         self.streams: dict[str, Stream] = {}
         self.sides: dict[int, Stream] = {}
         """The staging streams of large transactions, by id."""
@@ -188,10 +190,6 @@ class StateMachine:
         if self._has_unused_sides:
             self.forget_unused_sides()
         return results
-
-    def ready(self) -> bool:
-        """Return whether more entries may be applied: False while the disk backlog is full."""
-        return not self.backlog.is_full
 
     def settle(self, index: int, config: Config) -> None:
         """Apply the membership `config`; its entry, at Raft index `index`, is applied next."""

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from functools import partial
+from operator import attrgetter
 from typing import Annotated, Final
 
 import msgspec
@@ -39,6 +40,8 @@ from ..request import Request
 
 SLICE_RECORDS: Final = 1000
 """Records converted between two yields to the event loop."""
+_HEADERS: Final = attrgetter("headers")
+_HEADER_LIST: Final = attrgetter("header_list")
 _HEADER_WEIGHT: Final = 32
 
 
@@ -245,7 +248,8 @@ async def packed_append(
 
     Records are converted in slices; on a thread if they have many headers.
     """
-    if weight := _weight_of_headers(body.records):
+    if any(map(_HEADERS, body.records)) or any(map(_HEADER_LIST, body.records)):
+        weight = _weight_of_headers(body.records)
         decoder = context.live_replica().reads.decoder
         if weight > INLINE_WEIGHT:
             convert = partial(body.to_records, 0, len(body.records))
@@ -263,8 +267,6 @@ async def packed_append(
 
 def _weight_of_headers(items: Sequence[JsonRecord | MsgpackRecord]) -> int:
     """Return the weight of converting the records' headers. Raises Problem if they are too many."""
-    if not any(item.headers or item.header_list for item in items):
-        return 0
     counts = [max(header_count(item.headers or {}), len(item.header_list or ())) for item in items]
     weight = _HEADER_WEIGHT * check_header_counts(counts)
     if weight > INLINE_WEIGHT:

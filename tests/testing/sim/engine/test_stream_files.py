@@ -29,7 +29,7 @@ def test_a_new_stream_is_durable_also_in_a_folder_that_an_earlier_process_made(
         streams.open({}, keeps_others=True)
         streams.create(7)
         unwritten = Unwritten()
-        unwritten.add(BATCH, begins_segment=True)
+        unwritten.runs.append([BATCH])
         streams.write({7: unwritten})
         states = streams.sync()
 
@@ -57,7 +57,7 @@ def test_a_segment_that_was_missing_is_durable_once_a_later_process_has_written_
         streams.open(vouched, keeps_others=False)
         unwritten = Unwritten()
         newest = build_batch(b"", count=1, base_offset=count, timestamp=0, max_timestamp=0)
-        unwritten.add(newest, begins_segment=False)
+        unwritten.runs[-1].append(newest)
         streams.write({7: unwritten})
         streams.sync()
 
