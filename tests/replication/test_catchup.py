@@ -29,7 +29,7 @@ VALUE_BYTES = 2_000
 
 @pytest.fixture(autouse=True)
 def said(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, logger="cute_logger.replication.streams.snapshots.catchup")
+    caplog.set_level(logging.INFO, logger=catchup.logger.name)
 
 
 def fetched_bytes(caplog: pytest.LogCaptureFixture) -> list[int]:

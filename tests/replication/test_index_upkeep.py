@@ -444,7 +444,7 @@ def test_entries_from_a_search_survive_an_error_of_the_indexer(node: Indexed) ->
 
 RELEASED_INDEXER = """
 import sys
-from cute_logger.replication.streams.indexes.files import IndexFiles
+from cute_logger.replication.indexes.files import IndexFiles
 from cute_logger.storage.indexes.segment_filter import SegmentFilter
 
 files, ref, kind, end = IndexFiles(sys.argv[1], "disk_id"), (1, 1), sys.argv[2], int(sys.argv[3])

@@ -233,5 +233,5 @@ def test_a_snapshot_restores_where_segments_begin(before: int) -> None:
 def test_a_checkpoint_is_refused_if_the_files_are_cut_differently() -> None:
     applied = feed()
     fill(applied, 2)
-    with pytest.raises(AssertionError, match="cut"):
+    with pytest.raises(AssertionError, match="segment files do not match"):
         list(snapshot.Snapshot(applied.machine).sections({1: LogState(0, 2, ((0, 1),))}))

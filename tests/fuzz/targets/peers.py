@@ -1,4 +1,4 @@
-"""Bytes that arrive at the Raft port, in pieces of any size: `replication.peers`."""
+"""Bytes that arrive at the Raft port, in pieces of any size: `replication.transport`."""
 
 from __future__ import annotations
 

@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from cute_logger.replication.engine.guards import UnlessRepeat
 from cute_logger.replication.errors import Throttled
 from cute_logger.replication.state.commands import AppendBatch
 from support.kafka import KafkaEnd, batch, kafka, of, one
@@ -43,6 +44,16 @@ async def producer_id(request: Any, node: Any) -> int:
     return made
 
 
+class ThrottlingGuard(UnlessRepeat):
+    """Refuses its command when that is about to be proposed."""
+
+    def __init__(self) -> None:
+        self.cleared = 0
+
+    def judge(self, *_: Any) -> Throttled:
+        return Throttled("no time")
+
+
 @pytest.mark.parametrize("is_at_once", [True, False])
 async def test_not_a_throttled_one(node: Any, producer_id: int, monkeypatch, is_at_once) -> None:
     writes, submit = node.replica.writes, node.replica.writes.submit
@@ -53,8 +64,7 @@ async def test_not_a_throttled_one(node: Any, producer_id: int, monkeypatch, is_
         writes.submit = submit
         if is_at_once:
             raise Throttled("no room")
-        late = type("Late", (), {"cleared": 0, "judge": lambda *_: Throttled("no time")})
-        return submit(command, size, settle, late())
+        return submit(command, size, settle, ThrottlingGuard())
 
     monkeypatch.setattr(writes, "submit", crowded)
     async with kafka(node.config.http) as end:

@@ -88,10 +88,10 @@ BUGS = {
         "lose-node",
     ),
     "a new cluster gives out the old one's Kafka producer ids": Bug(
-        "replication.kafka_ids:kafka_base", "str(cluster_id)", "''", "kafka", "make-anew"
+        "replication.model.kafka_ids:kafka_base", "str(cluster_id)", "''", "kafka", "make-anew"
     ),
     "a new cluster's leader epochs begin where the old one's did": Bug(
-        "replication.epochs:FirstEpochs.of",
+        "replication.model.epochs:FirstEpochs.of",
         "_seconds(timestamp)",
         "1",
         "producer epochs",
@@ -112,7 +112,7 @@ BUGS = {
         "restore",
     ),
     "a new leader knows no members of Kafka's groups": Bug(
-        "replication.calls.rosters:Rosters.are_kept.fget", ">= 6", "< 0", "appender member"
+        "replication.api.rosters:Rosters.are_kept.fget", ">= 6", "< 0", "appender member"
     ),
     "a Kafka commit is answered before it is durable": Bug(
         "node.kafka.handlers.positions:_committed",
