@@ -87,8 +87,11 @@ class Exchange:
     ) -> Taken:
         """Report on jobs and take up to `take` more, which count as begun unless `is_ahead`.
 
+        The first request takes no jobs ahead: it finds out whether the cluster supports that.
         Every report is idempotent. Raises as `ClusterCaller.call` does.
         """
+        if is_ahead and self.knows_ahead is None:
+            take = 0  # without `ahead`, a job counts as attempted even if the response is lost
         body = self._options | _members_of(said)
         if take:
             body |= {"take": take, "wait_ms": int(wait_s * 1000)}

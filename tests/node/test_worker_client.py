@@ -94,6 +94,30 @@ async def test_a_failure_comes_again_and_ends_as_a_dead_letter(
     assert [record.value for record in await log.read("jobs")] == [b"good", b"bad", b"bad"]
 
 
+async def test_lost_first_response_does_not_make_a_dead_letter_of_a_job_that_never_ran(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await log.produce("jobs", "only")
+    call, lost = log._caller.call, []
+
+    async def lose_first_jobs(*arguments: Any) -> Any:
+        response = await call(*arguments)
+        if not lost and getattr(response, "jobs", None):
+            lost.append(response)
+            return await call(*arguments)
+        return response
+
+    monkeypatch.setattr(log._caller, "call", lose_first_jobs)
+    async with log.work("jobs", group="g", attempts=1, dead_letters="dead", ttl=1) as jobs:
+        ran = asyncio.ensure_future(anext(jobs))
+        async with asyncio.timeout(60):
+            while not (ran.done() or await log.read("dead")):
+                await asyncio.sleep(0.02)
+        ran.cancel()
+        assert await log.read("dead") == []
+        assert (len(lost), ran.result().record.value) == (1, b"only")
+
+
 class Unprintable(Exception):
     def __str__(self) -> str:
         raise RuntimeError("no text")
