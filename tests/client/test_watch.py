@@ -130,8 +130,10 @@ async def test_a_slow_leader_is_waited_for(cluster: tuple[ScriptedNode, Scripted
 
 
 async def test_who_waits_for_nothing_asks_nobody(
-    cluster: tuple[ScriptedNode, ScriptedNode],
+    cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # On a busy machine a node may seem far, and would be probed again.
+    monkeypatch.setattr("cute_logger.client.transport.endpoints.FAR_S", 60.0)
     first, second = cluster
     async with AsyncClient([first.url, second.url]) as log:
         await log.cluster()

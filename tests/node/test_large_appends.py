@@ -32,7 +32,7 @@ async def log(node: Any) -> AsyncIterator[AsyncClient]:
 @pytest.mark.parametrize("size", [2 * MIB, 5 * MIB, 10 * MIB, 40 * MIB])
 async def test_a_record_is_too_large(log: AsyncClient, size: int, compression: str | None) -> None:
     began = monotonic()
-    with pytest.raises(RecordTooLarge, match=f"max.message.bytes .*is {MIB}") as refused:
+    with pytest.raises(RecordTooLarge, match=rf"max.message.bytes .*\({MIB}\)") as refused:
         await log.produce("files", ["small", bytes(size)], compression=compression)
     assert refused.value.limit == MIB
     assert monotonic() - began < 10
@@ -40,7 +40,7 @@ async def test_a_record_is_too_large(log: AsyncClient, size: int, compression: s
 
 @pytest.mark.parametrize("size", [2 * MIB, 10 * MIB])
 async def test_a_record_of_a_transaction_is_too_large(log: AsyncClient, size: int) -> None:
-    with pytest.raises(RecordTooLarge, match=f"max.message.bytes .*is {MIB}"):
+    with pytest.raises(RecordTooLarge, match=rf"max.message.bytes .*\({MIB}\)"):
         await log.transact([TxAppend("files", "small"), TxAppend("files", Record(bytes(size)))])
 
 

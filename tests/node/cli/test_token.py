@@ -36,7 +36,7 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         assert (await cute_here("token", "revoke", "app", *as_root)).code == 0
         refused = await cute_here("stream", "ls", *servers, CUTE_TOKEN=token)
         assert refused.code == 1
-        assert "was revoked" in refused.stderr
+        assert "unknown or revoked token" in refused.stderr
 
 
 async def test_a_cluster_that_checks_no_tokens_is_named(url: str) -> None:
