@@ -112,7 +112,10 @@ BUGS = {
         "restore",
     ),
     "a new leader knows no members of Kafka's groups": Bug(
-        "replication.api.rosters:Rosters.are_kept.fget", ">= 6", "< 0", "appender member"
+        "replication.api.rosters:Rosters.are_kept.fget",
+        ">= levels.KAFKA_GROUPS",
+        "< 0",
+        "appender member",
     ),
     "a Kafka commit is answered before it is durable": Bug(
         "node.kafka.handlers.positions:_committed",
