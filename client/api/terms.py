@@ -11,11 +11,10 @@ from __future__ import annotations
 
 import json
 import math
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TypeAlias
-
-import msgspec
 
 from ..arguments import checked_index, checked_stream
 from ..errors import ConditionFailed, InvalidRequest
@@ -32,6 +31,10 @@ Term: TypeAlias = bytes | str | float | bool
 """A search term. A str or bytes is text; on a `value:` index '"5"', in quotes, is the text 5 too.
 """
 
+_SCALAR = re.compile(
+    r"[ \t\r\n]*(?:true|false|null|-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)[ \t\r\n]*"
+)
+"""A JSON number, boolean or null. A decoder would reject huge numbers, and fail on deep arrays."""
 TYPES_LEVEL = 6
 """Lowest feature level at which all nodes accept the `type` of a term."""
 
@@ -139,10 +142,7 @@ def is_mistakable(term: object) -> bool:
     """Return whether a string would parse as a JSON number, boolean or null."""
     if not isinstance(term, bytes | str) or isinstance(term, TypedTerm):
         return False
-    try:
-        return isinstance(msgspec.json.decode(term), int | float | None)
-    except (msgspec.DecodeError, UnicodeError):
-        return False
+    return bool(_SCALAR.fullmatch(term if isinstance(term, str) else term.decode("latin-1")))
 
 
 def _quoted(text: bytes | str | float | None) -> str:

@@ -56,3 +56,16 @@ async def test_a_condition_on_removed_records_names_the_stream_and_the_remedy(lo
     with pytest.raises(OffsetTrimmed, match=r"stream users .* use 1 or later"):
         await log.produce("users", "{}", only_if=Unchanged("k", -1))
     await log.produce("users", "{}", only_if=Unchanged("k", 1))
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["[" * 3_000 + "]" * 3_000, "9" * 400, "-" + "9" * 5_000, "1e999", " -1.5E+3\n", "null", "01"],
+    ids=lambda name: name[:6],
+)
+async def test_a_str_that_looks_like_json_is_matched_as_text(log, name: str) -> None:
+    value = json.dumps({"email": name})
+    await log.produce("users", value, only_if=NoMatch("email", name, -1))
+    with pytest.raises(ConditionFailed):
+        await log.produce("users", value, only_if=NoMatch("email", name, -1))
+    assert [each.offset async for each in log.search("users", "email", eq=name)] == [0]

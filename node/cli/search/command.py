@@ -200,7 +200,7 @@ def _named(term: str, is_json: bool) -> str:
     """Describe how a term was interpreted."""
     try:
         said = json.loads(term) if is_json else term
-    except ValueError:
+    except (ValueError, RecursionError):
         said = term
     if said is None or isinstance(said, int | float):
         return f"{'the number ' if type(said) in (int, float) else ''}{term} (for text, use --text)"
