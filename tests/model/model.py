@@ -194,6 +194,13 @@ class Model:
     def topic(self, name: str) -> list[Partition]:
         return [each for each in self.partitions if each.topic == name]
 
+    def is_recreated(self, partition: Partition) -> bool:
+        """Tell whether a deleted stream had this name.
+
+        After a lost response, a producer that wrote to that one cannot tell where its batch went.
+        """
+        return any(each.is_deleted and each.name == partition.name for each in self.history)
+
     def add_partitions(self, topic: str, count: int, config: dict[str, Any], after: int) -> None:
         """Give a topic, new or not, `count` partitions in all."""
         for number in range(len(self.topic(topic)), count):

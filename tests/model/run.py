@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
-from cute_logger.client import AsyncClient
+from cute_logger.client import AsyncClient, OutcomeUnknown
 from support.command import cute
 from support.processes import ProcessCluster
 
@@ -120,7 +120,13 @@ class Run:
 
     async def append(self, partition: Partition, contents: list[Content], **options: Any) -> Any:
         records = [content.record() for content in contents]
-        receipt = await self.log.produce(partition.name, records, **options)
+        try:
+            receipt = await self.log.produce(partition.name, records, **options)
+        except OutcomeUnknown:
+            if not self.model.is_recreated(partition):
+                raise
+            # It was not written here, or the next receipt has the wrong offset.
+            receipt = await self.log.produce(partition.name, records, **options)
         self.model.acknowledge(partition, contents, receipt)
         return receipt
 

@@ -85,7 +85,10 @@ async def _attempt(
         # A refusal after a lost response leaves the client unsure. The model is not: a retry of an
         # append that was written would have got its receipt.
         run.counts["conditions failed"] += 1
-        require(False in outcomes(), f"a condition that holds was refused: {refusal!r}")
+        is_unsure = isinstance(refusal, OutcomeUnknown) and run.model.is_recreated(partition)
+        require(
+            is_unsure or False in outcomes(), f"a condition that holds was refused: {refusal!r}"
+        )
         return
     run.counts["conditions held"] += 1
     require(True in outcomes(), f"a condition that cannot be proved held: {short(condition)}")
