@@ -1,5 +1,5 @@
 """A data folder with everything that 0.3.0 kept, `level-6.tar.xz`: beside what `level_5.py` writes,
-array indexes, the one order with its gaps and a group's position in it, a Kafka group, and large
+array indexes, the global order with gaps and a group's position in it, a Kafka group, and large
 Kafka transactions, of which one is open.
 
 It is of a node that was killed, and has its index files. `level-6.json` is what the node said it
@@ -54,7 +54,7 @@ async def commit_large(end: KafkaEnd, who: dict[str, Any]) -> None:
 
 
 async def fill(client: AsyncClient) -> None:
-    """Indexed streams in the one order, of which one is trimmed and one deleted."""
+    """Indexed streams in the global order, of which one is trimmed and one deleted."""
     for name in ("school", "school-trimmed", "school-deleted"):
         await client.create_stream(name)
     await client.create_index("school", "tag", "header:tags[]")
