@@ -113,7 +113,7 @@ def lacking(sent: Any, decoded: Any) -> Iterator[str]:
 
 @each_answer
 @pytest.mark.parametrize("nulls", [False, True], ids=["values", "nulls"])
-def test_the_client_has_every_field_that_a_node_answers(answer: Answer, *, nulls: bool) -> None:
+def test_client_declares_every_response_field(answer: Answer, *, nulls: bool) -> None:
     body = sample(answer, nulls=nulls)
     sent = body if answer.listed_in is None else body[answer.listed_in]
     missing = set(lacking(sent, answer.decode(body)))
@@ -136,7 +136,7 @@ def test_a_newer_nodes_stream_settings_may_be_of_any_type() -> None:
 
 @each_answer
 @pytest.mark.parametrize("body", [None, [], "text", b"bytes", {}, {"\ud800": 1}], ids=ascii)
-def test_a_body_that_is_no_such_answer_is_malformed(answer: Answer, body: object) -> None:
+def test_body_that_is_not_the_expected_response_is_malformed(answer: Answer, body: object) -> None:
     with pytest.raises(MalformedAnswer):
         answer.decode(body)
 
@@ -192,7 +192,7 @@ FIRST_LEASE = {
 }
 
 
-def test_answers_of_the_first_release_get_defaults_for_what_came_later() -> None:
+def test_first_release_responses_get_defaults_for_newer_fields() -> None:
     node = NodeInfo("n1", None, "h:1", "voter", "leader", 7, True, 0)
     assert cluster.cluster_from(FIRST_CLUSTER) == ClusterInfo(
         "c", "n1", "n1", 1, 7, 7, None, [node]
@@ -201,7 +201,7 @@ def test_answers_of_the_first_release_get_defaults_for_what_came_later() -> None
     assert groups.lease_from(FIRST_LEASE) == Lease("g", "s", "m", 3, 5, None, 7)
 
 
-def test_answers_share_no_default() -> None:
+def test_responses_share_no_mutable_default() -> None:
     first, second = cluster.cluster_from(FIRST_CLUSTER), cluster.cluster_from(FIRST_CLUSTER)
     assert first.waits_for is not second.waits_for
 
@@ -211,7 +211,7 @@ def test_a_cluster_without_its_nodes_is_malformed() -> None:
         cluster.cluster_from({key: each for key, each in FIRST_CLUSTER.items() if key != "nodes"})
 
 
-def test_answers_are_plain_dataclasses() -> None:
+def test_responses_are_plain_dataclasses() -> None:
     receipt, lease = streams.receipt_from(FIRST_RECEIPT), groups.lease_from(FIRST_LEASE)
     assert asdict(receipt) == FIRST_RECEIPT | {"stream_id": None}
     assert replace(lease, offset=4).offset == 4

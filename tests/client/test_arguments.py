@@ -12,12 +12,12 @@ from cute_logger.client.arguments import checked_items
 
 
 @pytest.mark.parametrize("given", ["n1", ["n1"], ("n1",), {"n1"}, iter(["n1"])])
-def test_one_text_is_one_element(given: Iterable[str]) -> None:
+def test_single_string_argument_is_one_element(given: Iterable[str]) -> None:
     assert checked_items("without", given, str) == ["n1"]
 
 
 @pytest.mark.parametrize("given", [None, b"n1", 5, [b"n1"], [None]])
-def test_what_is_no_text_is_refused(given: object) -> None:
+def test_non_string_argument_is_refused(given: object) -> None:
     with pytest.raises(TypeError, match=r"^without: expected a list of str, got "):
         checked_items("without", given, str)
 
@@ -41,7 +41,7 @@ def test_what_is_no_text_is_refused(given: object) -> None:
         (lambda log: log.transact([], jobs=5), "jobs"),
     ],
 )
-async def test_what_is_wrong_is_named(
+async def test_argument_error_names_the_problem(
     call: Callable[[AsyncClient], Awaitable[object]], named: str
 ) -> None:
     """The error comes before anything is sent, and not in the words of an underlying library."""

@@ -76,7 +76,7 @@ def test_a_batch_is_byte_for_byte_what_a_node_would_build(
 
 
 @pytest.mark.parametrize("value", [b"", bytes(31), bytes(300), bytes(70_000)])
-def test_a_value_alone_is_a_row_with_nothing_else(value: bytes) -> None:
+def test_bare_value_becomes_a_row_without_metadata(value: bytes) -> None:
     alone, among_others = pack_rows([value]), pack_rows([value, RecordRow(b"k", None, None, 7)])
     assert alone == pack_rows([row_of(Record(value))])
     assert among_others == pack_rows(
@@ -87,7 +87,7 @@ def test_a_value_alone_is_a_row_with_nothing_else(value: bytes) -> None:
 
 @settings(max_examples=100)
 @given(RECORDS)
-def test_the_size_of_a_row_is_about_what_it_takes(records: list[Record]) -> None:
+def test_row_size_estimate_is_close_to_the_encoded_size(records: list[Record]) -> None:
     for row in map(row_of, records):
         assert abs(row_size(row) - (len(pack_rows([row]).body) - 1)) <= 10
 
@@ -139,7 +139,7 @@ TEN = stored([b"%d" % n for n in range(4)]) + stored([b"%d" % n for n in range(4
         (Cut(4, 4, None, 1000), [], 4),
     ],
 )
-def test_what_is_wanted_is_cut_out_of_whole_batches(
+def test_requested_range_is_sliced_from_whole_batches(
     cut: Cut, offsets: Sequence[int], next_offset: int
 ) -> None:
     records, then = records_in(TEN, cut)
@@ -155,7 +155,7 @@ def forged(body: bytes, **fields: int) -> bytes:
     return struct.pack("<I", crc32c(body, crc32c(header))) + header + body
 
 
-def test_where_compaction_left_gaps_rows_say_their_offsets() -> None:
+def test_compacted_rows_carry_their_offsets() -> None:
     rows = [[None, b"a", None, 3, 1], [b"k", None, {"h": "x"}, 4, 7]]
     raw = forged(msgpack.packb(rows), count=2, span=9) + forged(b"\x90", count=0, span=5)
     records, _ = records_in(raw, EVERYTHING)
@@ -194,13 +194,13 @@ MALFORMED: dict[str, Callable[[], bytes]] = {
 
 
 @pytest.mark.parametrize("name", MALFORMED)
-def test_what_is_no_batch_is_told(name: str) -> None:
+def test_malformed_batch_raises_an_error(name: str) -> None:
     with pytest.raises(MalformedAnswer):
         records_in(MALFORMED[name](), EVERYTHING)
 
 
 @pytest.mark.parametrize("codec", [1, 2])
-def test_a_bomb_is_told(codec: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decompression_bomb_raises_an_error(codec: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batch_format, "BODY_BYTES_MAX", 10_000)
     _, bomb = pack(codec, bytes(1 << 20))
     with pytest.raises(MalformedAnswer, match="not exactly one compressed frame"):

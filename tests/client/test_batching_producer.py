@@ -23,7 +23,7 @@ async def producing(url: str, **settings: Any) -> AsyncIterator[BatchingProducer
         yield producer
 
 
-async def test_records_of_one_linger_travel_together(node: ScriptedNode) -> None:
+async def test_records_within_one_linger_period_share_a_batch(node: ScriptedNode) -> None:
     async with producing(node.url, linger_ms=20) as producer:
         futures = [await producer.send(b"%d" % i) for i in range(10)]
         assert [await future for future in futures] == list(range(10))
@@ -37,7 +37,7 @@ async def test_a_full_batch_does_not_wait(node: ScriptedNode) -> None:
             assert await futures[0] == 0
 
 
-async def test_what_would_only_wait_takes_along_what_comes_later(node: ScriptedNode) -> None:
+async def test_blocked_batch_accumulates_later_records(node: ScriptedNode) -> None:
     slow = asyncio.Event()
     node.plays = [Plays.after(slow)]
     async with producing(node.url, linger_ms=1, in_flight=1) as producer:
@@ -69,7 +69,7 @@ async def test_an_exception_in_the_block_still_flushes(node: ScriptedNode) -> No
     assert node.values == [b"a"]
 
 
-async def test_order_is_kept_with_many_batches_under_way(node: ScriptedNode) -> None:
+async def test_order_is_kept_with_many_batches_in_flight(node: ScriptedNode) -> None:
     values = [b"%d" % i for i in range(2000)]
     async with producing(node.url, batch_bytes=200, in_flight=8) as producer:
         for value in values:
@@ -78,7 +78,7 @@ async def test_order_is_kept_with_many_batches_under_way(node: ScriptedNode) -> 
     assert node.producers == 1
 
 
-async def test_what_overtakes_is_sent_again_after_the_older_batch(node: ScriptedNode) -> None:
+async def test_out_of_order_batch_is_resent_after_the_older_batch(node: ScriptedNode) -> None:
     slow = asyncio.Event()
     node.plays = [Plays.after(slow)]
     async with producing(node.url, batch_records=1, in_flight=3) as producer:
@@ -103,7 +103,7 @@ async def test_a_refused_batch_fails_alone_and_the_rest_keeps_its_order(node: Sc
     assert node.values == [b"a", b"c", b"d", b"e"]
 
 
-async def test_a_refused_batch_with_nothing_behind_leaves_its_sequence_to_the_next(
+async def test_refused_last_batch_frees_its_sequence_number(
     node: ScriptedNode,
 ) -> None:
     node.plays = [Plays.refuse(413, "record_too_large")]
@@ -115,7 +115,7 @@ async def test_a_refused_batch_with_nothing_behind_leaves_its_sequence_to_the_ne
     assert [body["producer"]["sequence"] for body in node.appends] == [0, 0]
 
 
-async def test_a_lost_answer_is_asked_for_again(node: ScriptedNode) -> None:
+async def test_producer_retries_after_a_lost_response(node: ScriptedNode) -> None:
     node.plays = [Plays.hang_up(carry_out=True), Plays.hang_up(carry_out=False)]
     async with producing(node.url, batch_records=1) as producer:
         futures = [await producer.send(b"%d" % i) for i in range(6)]
@@ -123,7 +123,7 @@ async def test_a_lost_answer_is_asked_for_again(node: ScriptedNode) -> None:
     assert node.values == [b"%d" % i for i in range(6)]
 
 
-async def test_an_unknown_outcome_fails_what_comes_after_and_a_new_producer_goes_on(
+async def test_unknown_outcome_fails_later_batches_and_starts_a_new_producer(
     node: ScriptedNode,
 ) -> None:
     async with producing(node.url, batch_records=1, in_flight=2, timeout=2) as producer:
@@ -138,7 +138,7 @@ async def test_an_unknown_outcome_fails_what_comes_after_and_a_new_producer_goes
     assert node.appends[-1]["producer"] == {"id": 2, "epoch": 0, "sequence": 0}
 
 
-async def test_without_a_cluster_all_that_waited_is_refused_together() -> None:
+async def test_all_queued_records_fail_when_the_cluster_is_unreachable() -> None:
     async with producing("http://127.0.0.1:9", batch_records=1, timeout=0.3) as producer:
         futures = [await producer.send(b"%d" % i) for i in range(50)]
         async with asyncio.timeout(30):
@@ -197,7 +197,9 @@ async def test_closing_the_client_leaves_the_outcome_of_the_rest_unknown(
         ({"batch_records": 10_001}, ValueError),
     ],
 )
-async def test_wrong_settings_are_told_at_once(settings: Any, kind: type[Exception]) -> None:
+async def test_invalid_producer_settings_are_refused_immediately(
+    settings: Any, kind: type[Exception]
+) -> None:
     async with AsyncClient(["http://127.0.0.1:9"]) as log:
         with pytest.raises(kind):
             log.producer("s", **settings)

@@ -62,7 +62,7 @@ def wait_until(condition: Callable[[], object]) -> None:
     ],
     ids=["produce", "read", "tail", "lease", "create", "read_iter"],
 )
-def test_a_call_ends_with_its_client_though_no_node_is_up(call: Callable[[Client], Any]) -> None:
+def test_close_ends_a_call_while_no_node_is_up(call: Callable[[Client], Any]) -> None:
     log = Client([NOBODY])
     callers = [Caller(lambda: call(log)) for _ in range(3)]
     wait_until(lambda: log._thread.is_running)
@@ -70,7 +70,7 @@ def test_a_call_ends_with_its_client_though_no_node_is_up(call: Callable[[Client
     assert {type(caller.ended()) for caller in callers} == {ClientUnusable}
 
 
-def test_a_call_ends_that_waits_for_records(remote: ScriptedNode) -> None:
+def test_close_ends_a_call_waiting_for_records(remote: ScriptedNode) -> None:
     log = Client([remote.url])
     polling, following = (
         Caller(lambda: log.read("s", 0, wait_ms=60_000)),
@@ -81,7 +81,7 @@ def test_a_call_ends_that_waits_for_records(remote: ScriptedNode) -> None:
     assert [type(each.ended()) for each in (polling, following)] == [ClientUnusable] * 2
 
 
-def test_what_was_sent_may_have_been_written(remote: ScriptedNode) -> None:
+def test_close_leaves_the_outcome_of_a_sent_write_unknown(remote: ScriptedNode) -> None:
     remote.plays = [Plays.after(asyncio.Event())]
     log = Client([remote.url])
     waiting = Caller(lambda: log.produce("s", "x"))
@@ -90,7 +90,7 @@ def test_what_was_sent_may_have_been_written(remote: ScriptedNode) -> None:
     assert isinstance(waiting.ended(), OutcomeUnknown)
 
 
-async def test_so_it_is_with_the_tasks_of_an_event_loop() -> None:
+async def test_async_close_ends_waiting_tasks() -> None:
     log = AsyncClient([NOBODY])
     waiting = [asyncio.create_task(log.read("s")) for _ in range(3)]
     await asyncio.sleep(0)
@@ -131,7 +131,7 @@ def test_a_tail_is_stopped_in_the_midst_of_a_page(remote: ScriptedNode) -> None:
             assert taken == [0, 1, 2, 3]
 
 
-def test_a_call_from_a_futures_callback_is_told_that_it_would_wait_for_itself(
+def test_call_from_a_future_callback_raises_instead_of_deadlocking(
     remote: ScriptedNode,
 ) -> None:
     outcomes: list[Any] = []
@@ -146,7 +146,7 @@ def test_a_call_from_a_futures_callback_is_told_that_it_would_wait_for_itself(
     assert outcomes == ["told"]
 
 
-def test_a_client_serves_one_event_loop(remote: ScriptedNode) -> None:
+def test_client_is_bound_to_one_event_loop(remote: ScriptedNode) -> None:
     log = AsyncClient([remote.url])
 
     async def read() -> Any:
@@ -167,7 +167,7 @@ def test_a_client_serves_one_event_loop(remote: ScriptedNode) -> None:
 
 
 @pytest.mark.parametrize("name", ["flush", "close", "send", "client"])
-def test_a_signal_may_come_in_the_middle_of_a_send(
+def test_signal_handler_may_interrupt_a_send(
     remote: ScriptedNode, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """The signal handler runs on the same thread, and may use the same producer."""
@@ -190,7 +190,7 @@ def test_a_signal_may_come_in_the_middle_of_a_send(
         producer.send("c")
 
 
-def test_a_call_that_had_no_answer_leaves_no_connection_open(tmp_path: Path) -> None:
+def test_unanswered_call_leaks_no_connection(tmp_path: Path) -> None:
     """Python warns when it collects an open connection, and a warning fails the test."""
     certified(tmp_path, "n1")
     files = files_of(tmp_path, "n1")

@@ -39,13 +39,13 @@ def stored_records() -> list[Record]:
 
 
 @copied
-def test_a_record_is_the_same_after_it(copied: Callable[[Any], Any]) -> None:
+def test_record_equals_its_copy(copied: Callable[[Any], Any]) -> None:
     for record in [*stored_records(), Record(b"x"), Record(None, key=b"k")]:
         assert copied(record) == record
 
 
 @copied
-async def test_so_is_what_a_node_answers(node: ScriptedNode, copied: Callable[[Any], Any]) -> None:
+async def test_response_equals_its_copy(node: ScriptedNode, copied: Callable[[Any], Any]) -> None:
     async with AsyncClient([node.url]) as log:
         receipt = await log.produce("s", b"a")
         page = await log.read_page("s")
@@ -87,7 +87,7 @@ def failures() -> list[CuteError]:
 
 
 @copied
-def test_a_failure_tells_the_same_after_it(copied: Callable[[Any], Any]) -> None:
+def test_copied_error_keeps_its_type_message_and_attributes(copied: Callable[[Any], Any]) -> None:
     for failure in failures():
         again = copied(failure)
         assert type(again) is type(failure)
@@ -97,7 +97,7 @@ def test_a_failure_tells_the_same_after_it(copied: Callable[[Any], Any]) -> None
         assert told == told_again
 
 
-def test_what_a_failure_was_raised_with_goes_with_it() -> None:
+def test_copied_error_keeps_what_it_was_raised_with() -> None:
     failure = ClusterUnreachable("nobody")
     failure.add_note("while it rained")
     assert pickle.loads(pickle.dumps(failure)).__notes__ == ["while it rained"]

@@ -67,13 +67,13 @@ asyncio.run(send())
 
 
 @pytest.mark.parametrize("script", LEFT.values(), ids=LEFT)
-def test_what_lingers_is_sent(remote: ScriptedNode, script: str) -> None:
+def test_lingering_records_are_sent_at_exit(remote: ScriptedNode, script: str) -> None:
     ended = run_script(script, remote.url.replace("127.0.0.1", "localhost"))
     assert remote.values == [b"%d" % i for i in range(1000)], ended.stderr
     assert "not acknowledged" not in ended.stderr
 
 
-def test_what_cannot_be_sent_any_more_is_counted(remote: ScriptedNode) -> None:
+def test_records_unsendable_at_exit_are_reported(remote: ScriptedNode) -> None:
     script = """
 async def send():
     p = AsyncClient([sys.argv[1]]).producer("s", linger_ms=60_000)
@@ -85,14 +85,16 @@ asyncio.run(send())
 
 
 @pytest.mark.parametrize("script", LEFT.values(), ids=LEFT)
-def test_what_nobody_takes_is_counted(script: str) -> None:
+def test_records_for_an_unreachable_cluster_are_reported_at_exit(script: str) -> None:
     ended = run_script(script.replace('producer("s"', 'producer("s", timeout=0.5'), NOBODY)
     assert "sent to stream s but not acknowledged: 1000 (" in ended.stderr
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has no fork")
 @pytest.mark.parametrize("is_inherited", [False, True])
-def test_a_worker_process_sends_what_it_leaves(remote: ScriptedNode, is_inherited: bool) -> None:
+def test_worker_process_flushes_its_records_at_exit(
+    remote: ScriptedNode, is_inherited: bool
+) -> None:
     def work() -> None:
         producer = inherited if is_inherited else Client([remote.url]).producer("s")
         for i in range(100):
@@ -105,13 +107,13 @@ def test_a_worker_process_sends_what_it_leaves(remote: ScriptedNode, is_inherite
     assert remote.values == [b"%d" % i for i in range(100)]
 
 
-def test_leaving_a_block_raises_what_nobody_has_looked_at(remote: ScriptedNode) -> None:
+def test_producer_block_exit_raises_unretrieved_failures(remote: ScriptedNode) -> None:
     remote.plays = [MISSING]
     with Client([remote.url]) as log, pytest.raises(UnknownStream), log.producer("s") as producer:
         producer.send("a")
 
 
-async def test_so_does_the_asynchronous_one(node: ScriptedNode) -> None:
+async def test_async_producer_block_exit_raises_unretrieved_failures(node: ScriptedNode) -> None:
     node.plays = [MISSING]
     async with AsyncClient([node.url]) as log:
         with pytest.raises(UnknownStream):
@@ -132,7 +134,7 @@ async def looked_at_on_a_loop(future: concurrent.futures.Future[int]) -> None:
 
 
 @pytest.mark.parametrize("look", LOOKS, ids=["exception", "wait", "await"])
-def test_what_somebody_has_looked_at_is_not_raised_again(
+def test_retrieved_failure_is_not_raised_again(
     remote: ScriptedNode, look: Callable[[Any], Any]
 ) -> None:
     remote.plays = [MISSING]
@@ -152,7 +154,9 @@ def test_many_failures_are_counted_and_the_first_is_raised(remote: ScriptedNode)
     assert raised.value.code == "record_too_large"
 
 
-def test_an_exception_is_not_hidden_and_tells_of_the_failure(remote: ScriptedNode) -> None:
+def test_exception_in_the_block_propagates_and_mentions_the_send_failure(
+    remote: ScriptedNode,
+) -> None:
     remote.plays = [MISSING]
 
     def fail_after_a_send(log: Client) -> None:
@@ -165,7 +169,7 @@ def test_an_exception_is_not_hidden_and_tells_of_the_failure(remote: ScriptedNod
     assert "unknown_stream" in raised.value.__notes__[0]
 
 
-def test_closing_a_client_whose_producer_gets_no_answer_says_how_many_records(
+def test_close_reports_the_number_of_unacknowledged_records(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Client([NOBODY]) as log:
@@ -175,7 +179,7 @@ def test_closing_a_client_whose_producer_gets_no_answer_says_how_many_records(
 
 
 @pytest.mark.skipif(sys.platform == "win32", reason="it has no fork")
-def test_both_sides_of_a_fork_go_on(remote: ScriptedNode) -> None:
+def test_parent_and_child_keep_working_after_fork(remote: ScriptedNode) -> None:
     """The child exits normally, which must leave the connections of its parent untouched."""
     with Client([remote.url]) as log, log.producer("s", linger_ms=60_000) as producer:
         log.produce("s", "parent")

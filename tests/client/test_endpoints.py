@@ -17,7 +17,7 @@ def test_the_node_that_answered_last_is_asked_first() -> None:
     assert endpoints.candidates(leader_first=False) == [B, A, C]
 
 
-def test_one_that_knows_no_leader_is_asked_last() -> None:
+def test_node_without_a_leader_is_tried_last() -> None:
     """Such a node may have been removed, and still answers reads."""
     endpoints = Endpoints([A, B])
     endpoints.answered(A, None)
@@ -41,7 +41,7 @@ def test_a_new_leader_is_taken_from_any_answer() -> None:
     assert endpoints.candidates(leader_first=True)[0] == B
 
 
-def test_a_failing_node_is_set_aside_until_it_answers() -> None:
+def test_failing_node_is_skipped_until_it_responds() -> None:
     endpoints = Endpoints([A, B])
     endpoints.due(now=9.0)
     endpoints.failed(A, now=10.0)
@@ -54,7 +54,7 @@ def test_a_failing_node_is_set_aside_until_it_answers() -> None:
     assert endpoints.candidates(leader_first=False) == [A, B]
 
 
-def test_it_is_asked_less_often_the_longer_it_is_away() -> None:
+def test_probes_of_a_failed_node_back_off() -> None:
     endpoints, asked = Endpoints([A, B]), []
     endpoints.failed(A, now=0.0)
     for now in range(100):
@@ -64,7 +64,7 @@ def test_it_is_asked_less_often_the_longer_it_is_away() -> None:
     assert asked == [1, 3, 7, 15, 31, 61, 91]
 
 
-def test_it_is_asked_soon_when_the_others_cannot_serve() -> None:
+def test_failed_node_is_probed_sooner_when_the_others_cannot_serve() -> None:
     endpoints = Endpoints([A, B])
     for now in range(0, 40, 10):
         endpoints.failed(A, now)
@@ -73,7 +73,7 @@ def test_it_is_asked_soon_when_the_others_cannot_serve() -> None:
     assert A in endpoints.due(now=34.0)
 
 
-def test_whoever_there_is_is_asked_when_all_have_failed() -> None:
+def test_all_nodes_are_candidates_when_all_have_failed() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n3", C)], None)
     endpoints.failed(A, now=1.0)
@@ -81,14 +81,14 @@ def test_whoever_there_is_is_asked_when_all_have_failed() -> None:
     assert endpoints.candidates(leader_first=False) == [C, B, A]
 
 
-def test_what_fails_together_counts_once() -> None:
+def test_simultaneous_failures_count_once() -> None:
     endpoints = Endpoints([A, B])
     for _ in range(64):
         endpoints.failed(A, now=10.0)
     assert A in endpoints.due(now=11.0)
 
 
-def test_a_term_is_known_when_its_leader_is() -> None:
+def test_term_is_recorded_only_with_a_known_leader() -> None:
     endpoints = Endpoints([A, B])
     endpoints.answered(A, None, term=4)
     assert endpoints.term == 0
@@ -106,7 +106,7 @@ def test_a_dead_leader_is_not_asked_first() -> None:
     assert endpoints.candidates(leader_first=True) == [B]
 
 
-def test_given_urls_stay_and_learnt_ones_go_with_the_members() -> None:
+def test_configured_urls_stay_and_discovered_urls_follow_membership() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n2", B), ("n3", None)], leader=None)
     assert endpoints.urls == [A, B]
@@ -114,7 +114,7 @@ def test_given_urls_stay_and_learnt_ones_go_with_the_members() -> None:
     assert endpoints.urls == [A, C]
 
 
-def test_nobody_waits_for_an_address_that_was_only_heard_of() -> None:
+def test_discovered_address_is_not_used_until_probed() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n1", A), ("n2", B)], leader="n2")
     assert endpoints.candidates(leader_first=True) == [A]
@@ -125,7 +125,7 @@ def test_nobody_waits_for_an_address_that_was_only_heard_of() -> None:
     assert endpoints.is_leader_in_reach
 
 
-def test_a_node_that_was_removed_does_not_bring_back_the_members_of_its_time() -> None:
+def test_removed_node_does_not_restore_stale_membership() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n2", C)], "n2", term=5, index=90)
     endpoints.learn([("n1", A), ("n9", B)], "n9", term=4, index=40)
@@ -136,14 +136,14 @@ def test_a_node_that_was_removed_does_not_bring_back_the_members_of_its_time() -
     assert endpoints.urls == [A, B]
 
 
-def test_a_node_that_has_just_started_does_not_know_all_addresses() -> None:
+def test_known_addresses_survive_an_incomplete_member_list() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n1", A), ("n2", B)], "n2", index=3)
     endpoints.learn([("n1", A), ("n2", None)], "n2", index=4)
     assert endpoints.urls == [A, B]
 
 
-def test_members_are_asked_for_now_and_then_and_sooner_after_trouble() -> None:
+def test_membership_is_refreshed_periodically_and_sooner_after_errors() -> None:
     endpoints = Endpoints([A])
     endpoints.learn([("n1", A)], "n1")
 
@@ -157,7 +157,7 @@ def test_members_are_asked_for_now_and_then_and_sooner_after_trouble() -> None:
     assert asks(167.0, 171.0, 176.0) == [171.0, 176.0]
 
 
-def test_who_was_given_https_alone_asks_nobody_in_the_clear() -> None:
+def test_https_only_client_never_uses_plain_http() -> None:
     """Nodes behind a proxy that terminates TLS may advertise http URLs."""
     secret = "https://a:1"
     endpoints = Endpoints([secret])
@@ -174,7 +174,7 @@ def test_who_was_given_https_alone_asks_nobody_in_the_clear() -> None:
     "url",
     ["", "localhost", "ftp://a", "http://", "a:x", "http://a:x", "http://a?b=c", "a:0", "a..b:1"],
 )
-def test_what_is_no_base_url_is_a_value_error(url: str) -> None:
+def test_invalid_base_url_is_a_value_error(url: str) -> None:
     with pytest.raises(ValueError, match="base URL"):
         Endpoints([url])
 
@@ -183,7 +183,7 @@ def test_what_is_no_base_url_is_a_value_error(url: str) -> None:
     "urls",
     ["a:1,http://b:1/", ["a:1", "http://b:1"], ["http://a:1, b:1,"], (" a:1 ", "http://b:1")],
 )
-def test_nodes_are_named_as_the_command_line_takes_them(urls: list[str] | str) -> None:
+def test_client_accepts_the_command_line_address_syntax(urls: list[str] | str) -> None:
     assert Endpoints(urls).urls == [A, B]
 
 
@@ -192,7 +192,7 @@ def test_an_address_without_a_scheme_means_http(address: str) -> None:
     assert Endpoints([address]).urls == [f"http://{address}"]
 
 
-def test_what_names_no_node_is_told() -> None:
+def test_address_without_a_node_is_refused() -> None:
     with pytest.raises(TypeError):
         Endpoints([None])  # type: ignore[list-item]
     with pytest.raises(TypeError):
@@ -221,7 +221,7 @@ def test_reads_go_to_a_near_node_and_writes_to_the_leader() -> None:
     assert endpoints.candidates(leader_first=False) == [far, near], "it is too far behind"
 
 
-def test_a_near_node_that_catches_up_gets_no_reads_until_it_has() -> None:
+def test_nearby_node_gets_no_reads_until_it_has_caught_up() -> None:
     far, near = "http://far:1", "http://near:1"
     endpoints = Endpoints([near, far])
     endpoints.due(0.0)

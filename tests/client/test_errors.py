@@ -7,7 +7,7 @@ import pytest
 from cute_logger.client import errors
 
 
-def test_every_code_of_the_api_that_means_refused_has_its_class() -> None:
+def test_every_api_refusal_code_has_an_error_class() -> None:
     codes = """invalid_request unauthenticated forbidden unknown_stream unknown_key unknown_index
         unknown_group unknown_idempotency_key stream_exists idempotency_conflict
         out_of_order_sequence producer_fenced producer_expired lease_lost membership_conflict
@@ -36,16 +36,16 @@ def test_every_failure_is_either_refused_or_unknown() -> None:
 
 
 @pytest.mark.parametrize("code", ["no_leader", "not_ready", "too_stale", "throttled", "disk_full"])
-def test_what_clears_by_itself_is_retryable(code: str) -> None:
+def test_transient_errors_are_retryable(code: str) -> None:
     assert errors.REFUSALS[code]("detail").retryable
 
 
-def test_a_failure_carries_what_the_answer_told() -> None:
+def test_error_carries_the_response_details() -> None:
     error = errors.ConditionFailed("next is 7", facts={"actual": 7}, request_id="r9")
 
     assert (error.code, error.detail, error.actual) == ("condition_failed", "next is 7", 7)
     assert (error.request_id, error.retryable, str(error)) == ("r9", False, "next is 7")
 
 
-def test_a_missing_fact_is_minus_one() -> None:
+def test_missing_error_fact_defaults_to_minus_one() -> None:
     assert errors.ConditionFailed("?").actual == -1

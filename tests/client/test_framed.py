@@ -50,14 +50,14 @@ async def pool():
     await pool.close()
 
 
-def test_an_append_is_these_bytes() -> None:
+def test_append_frame_has_the_expected_bytes() -> None:
     assert append_frame(5, FramedAppend("s").head(400), b"batch") == (
         b"\x24\x00\x00\x00" + b"\x05\x00\x00\x00" + b"\x02"
         b"\x18\x00" + b"\x82\xa6stream\xa1s\xaatimeout_ms\xcd\x01\x90" + b"batch"
     )
 
 
-def test_a_head_says_what_is_given() -> None:
+def test_frame_header_contains_only_the_given_fields() -> None:
     head = FramedAppend("s", if_offset=3, condition="{}", idempotency_key="k").head(7)
     assert msgpack.unpackb(head) == {
         "stream": "s",
@@ -68,7 +68,7 @@ def test_a_head_says_what_is_given() -> None:
     }
 
 
-def test_frames_are_cut_where_they_end() -> None:
+def test_frames_are_split_at_their_boundaries() -> None:
     first = b"\x06\x00\x00\x00" + b"\x01\x00\x00\x00" + b"\x03" + b"a"
     second = b"\x05\x00\x00\x00" + b"\x02\x00\x00\x00" + b"\x04"
     for end in range(len(second)):
@@ -79,7 +79,7 @@ def test_frames_are_cut_where_they_end() -> None:
 
 
 @pytest.mark.parametrize("size", [0, 4, (17 << 20) + 1])
-def test_what_is_no_frame_is_refused(size: int) -> None:
+def test_malformed_frame_is_refused(size: int) -> None:
     with pytest.raises(MalformedFrame):
         frames_in(size.to_bytes(4, "little") + bytes(5))
 
@@ -92,7 +92,7 @@ async def test_many_appends_share_one_connection(pool) -> None:
         assert all(each is not None and each.failure() is None for each in answers)
 
 
-async def test_answers_may_come_in_another_order(pool) -> None:
+async def test_responses_may_arrive_out_of_order(pool) -> None:
     async def in_pairs(end: DoorEnd, came: Came) -> None:
         if len(node.appends) == 2:
             first, second = (each.request_id for each in node.appends)
@@ -103,13 +103,13 @@ async def test_answers_may_come_in_another_order(pool) -> None:
     assert [each.shape()["first_offset"] for each in answers if each] == [1, 2]
 
 
-async def test_without_a_connection_nothing_was_sent(pool) -> None:
+async def test_connect_failure_counts_as_not_sent(pool) -> None:
     (port,) = free_ports(1)
     with pytest.raises(NotSent):
         await ask(pool, f"http://127.0.0.1:{port}")
 
 
-async def test_a_connection_that_breaks_leaves_all_that_was_sent_without_an_answer(pool) -> None:
+async def test_broken_connection_leaves_all_sent_requests_unanswered(pool) -> None:
     async def third_time(end: DoorEnd, came: Came) -> None:
         if len(node.appends) == 3:
             raise ConnectionError
@@ -145,14 +145,14 @@ async def test_a_lost_connection_leaves_nothing_to_the_garbage_collector(pool) -
         gc.enable()
 
 
-async def test_an_answer_that_does_not_come_in_time_is_none(pool) -> None:
+async def test_request_times_out_without_a_response(pool) -> None:
     async with ScriptedDoor(silence) as node:
         assert await pool.opened(node.url, None, 5.0)  # which may take longer than the answer has
         with pytest.raises(NoAnswer):
             await ask(pool, node.url, timeout_s=0.05)
 
 
-async def test_a_silent_connection_is_given_up(pool, monkeypatch) -> None:
+async def test_silent_connection_is_abandoned(pool, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.client.transport.framed.SILENCE_S", 0.01)
     async with ScriptedDoor(silence) as node:
         long = asyncio.ensure_future(ask(pool, node.url))
@@ -167,7 +167,7 @@ async def test_a_silent_connection_is_given_up(pool, monkeypatch) -> None:
         assert node.connections == 2
 
 
-async def test_a_late_answer_is_nobodys(pool) -> None:
+async def test_late_response_is_discarded(pool) -> None:
     async def late(end: DoorEnd, came: Came) -> None:
         if len(node.appends) == 2:
             end.send(*(receipt(each.request_id, each.request_id) for each in node.appends))
@@ -181,7 +181,7 @@ async def test_a_late_answer_is_nobodys(pool) -> None:
     assert second.shape()["first_offset"] == node.appends[1].request_id
 
 
-async def test_a_node_that_takes_nothing_gets_nothing_more(pool) -> None:
+async def test_node_that_stops_reading_gets_no_more_appends(pool) -> None:
     """An append of which no byte was written is known not to be sent."""
     stuck = asyncio.Event()
 
@@ -205,7 +205,7 @@ async def test_a_node_that_takes_nothing_gets_nothing_more(pool) -> None:
     assert kinds[-1] is NotSent
 
 
-async def test_a_node_that_does_not_greet_was_sent_nothing(pool, monkeypatch) -> None:
+async def test_missing_greeting_counts_as_not_sent(pool, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.client.transport.framed_pool.CONNECT_TIMEOUT_S", 0.05)
     async with ScriptedDoor(answer, greets=False) as node:
         with pytest.raises(NotSent):
@@ -214,14 +214,14 @@ async def test_a_node_that_does_not_greet_was_sent_nothing(pool, monkeypatch) ->
         assert not node.appends
 
 
-async def test_a_node_that_speaks_http_only_is_left_to_it(node) -> None:
+async def test_http_only_node_falls_back_to_http(node) -> None:
     async with AsyncClient([node.url]) as log:
         for value in ("a", "b"):
             assert (await log.produce("orders", value)).stream == "s"
     assert node.values == [b"a", b"b"]
 
 
-async def test_an_address_with_a_path_is_for_http(pool) -> None:
+async def test_url_with_a_path_uses_http(pool) -> None:
     assert await ask(pool, "http://127.0.0.1:1/behind/a/path") is None
 
 
@@ -235,7 +235,7 @@ async def test_a_refusal_is_the_same_as_over_http() -> None:
     assert caught.value.code == "unknown_stream"
 
 
-async def test_who_is_sent_on_goes_to_the_leader_and_stays_there() -> None:
+async def test_redirected_client_stays_with_the_leader() -> None:
     async with ScriptedDoor(answer) as leader:
 
         async def send_on(end: DoorEnd, came: Came) -> None:
@@ -249,7 +249,7 @@ async def test_who_is_sent_on_goes_to_the_leader_and_stays_there() -> None:
             assert len(leader.appends) == 3
 
 
-async def test_a_lost_answer_is_asked_for_again() -> None:
+async def test_framed_append_is_retried_after_a_lost_response() -> None:
     async def once_more(end: DoorEnd, came: Came) -> None:
         if len(node.appends) == 1:
             raise ConnectionError

@@ -61,7 +61,7 @@ async def asking(
     ],
     ids=["length", "chunked", "until the end"],
 )
-async def test_every_way_to_end_a_body(answer: bytes) -> None:
+async def test_every_http_body_framing_is_parsed(answer: bytes) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"GET /proxied/v1 HTTP/1.1\r\n")
         for byte in HEAD + answer:
@@ -74,7 +74,7 @@ async def test_every_way_to_end_a_body(answer: bytes) -> None:
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-async def test_an_answer_may_come_while_the_body_is_still_sent(
+async def test_response_may_arrive_while_the_request_body_is_being_sent(
     is_secured: bool, tmp_path: Path
 ) -> None:
     refusal = b"HTTP/1.1 413 Too Large\r\nCute-Node: n1\r\nContent-Length: 0\r\n\r\n"
@@ -93,7 +93,7 @@ async def test_an_answer_may_come_while_the_body_is_still_sent(
     assert len(connections) == 2
 
 
-async def test_what_comes_behind_an_answer_is_not_the_next_one() -> None:
+async def test_trailing_bytes_are_not_taken_as_the_next_response() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         answers = [HEAD + b"content-length: 1\r\n\r\n" + body for body in (b"1", b"2")]
@@ -104,7 +104,7 @@ async def test_what_comes_behind_an_answer_is_not_the_next_one() -> None:
         assert [(await ask()).body for _ in range(2)] == [b"1", b"1"]
 
 
-async def test_a_connection_that_ended_while_it_lay_idle_is_asked_again_only_to_read() -> None:
+async def test_closed_idle_connection_is_retried_only_for_reads() -> None:
     requests = []
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -120,7 +120,7 @@ async def test_a_connection_that_ended_while_it_lay_idle_is_asked_again_only_to_
     assert [request[:4] for request in requests] == [b"GET ", b"GET ", b"GET ", b"POST"]
 
 
-async def test_one_that_is_silent_is_left_alone() -> None:
+async def test_silent_connection_times_out_and_is_closed() -> None:
     ended = asyncio.Event()
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -137,7 +137,7 @@ async def test_one_that_is_silent_is_left_alone() -> None:
             await ended.wait()
 
 
-async def test_a_head_has_a_limit() -> None:
+async def test_response_header_size_is_limited() -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(HEAD + b"x: " + bytes(200_000))
         await reader.read()
@@ -147,14 +147,14 @@ async def test_a_head_has_a_limit() -> None:
             await ask()
 
 
-async def test_nobody_there_was_sent_nothing() -> None:
+async def test_refused_connection_counts_as_not_sent() -> None:
     pool = HttpPool()
     with pytest.raises(NotSent):
         await pool.request("GET", "http://[::1]:9", "/", headers={}, body=None, timeout_s=5)
     await pool.close()
 
 
-async def test_names_may_take_longer_to_find_than_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_dns_lookup_may_exceed_the_connect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(HEAD + b"content-length: 0\r\n\r\n")
@@ -171,7 +171,7 @@ async def test_names_may_take_longer_to_find_than_nodes(monkeypatch: pytest.Monk
         assert (await ask()).status == 200
 
 
-async def test_who_does_not_shake_hands_was_sent_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_stalled_tls_handshake_counts_as_not_sent(monkeypatch: pytest.MonkeyPatch) -> None:
     """A hanging node behaves like this: its kernel still accepts connections."""
     monkeypatch.setattr(connecting, "CONNECT_TIMEOUT_S", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent:

@@ -48,7 +48,7 @@ def test_a_record_has_text_level_logger_and_time(
     assert record.timestamp == int(entry.created * 1000)
 
 
-def test_nobody_waits_for_a_cluster_that_hangs_and_the_stream_tells_what_is_missing(
+def test_handler_never_blocks_on_a_hung_cluster_and_reports_dropped_records(
     cute_cluster: CuteCluster, logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = cute_cluster.client()
@@ -69,7 +69,7 @@ def test_nobody_waits_for_a_cluster_that_hangs_and_the_stream_tells_what_is_miss
     assert notice.headers["lost"] == str(1000 - len(kept))
 
 
-def test_a_stream_that_is_not_there_is_told_on_stderr_and_later_in_the_stream(
+def test_missing_stream_is_reported_on_stderr_and_later_in_the_stream(
     cute_cluster: CuteCluster, logger: logging.Logger, capsys: pytest.CaptureFixture[str]
 ) -> None:
     log = cute_cluster.client()
@@ -90,9 +90,7 @@ def test_a_stream_that_is_not_there_is_told_on_stderr_and_later_in_the_stream(
     assert "dropped for stream app: 1" in capsys.readouterr().err
 
 
-def test_the_handler_of_a_signal_may_log_too(
-    cute_cluster: CuteCluster, logger: logging.Logger
-) -> None:
+def test_signal_handler_may_log(cute_cluster: CuteCluster, logger: logging.Logger) -> None:
     log = cute_cluster.client()
     log.create_stream("app")
     handler = LogHandler(cute_cluster.urls, "app")
@@ -119,7 +117,7 @@ def test_the_handler_of_a_signal_may_log_too(
     assert page.high_watermark == count + lines
 
 
-def test_an_interrupt_in_the_middle_of_it_is_no_end(
+def test_handler_survives_a_keyboard_interrupt(
     cute_cluster: CuteCluster, logger: logging.Logger
 ) -> None:
     class Interrupted(logging.Formatter):
@@ -140,7 +138,7 @@ def test_an_interrupt_in_the_middle_of_it_is_no_end(
     assert [record.value for record in log.read("app", consistency="linearizable")] == [b"behind"]
 
 
-def test_without_a_stderr_it_goes_on(
+def test_handler_works_without_stderr(
     cute_cluster: CuteCluster, logger: logging.Logger, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     closed = io.StringIO()
@@ -172,7 +170,7 @@ if child:
 """
 
 
-def test_a_script_that_hears_everything_and_forks_leaves_nothing_behind(
+def test_forking_script_with_a_root_handler_flushes_all_records(
     cute_cluster: CuteCluster,
 ) -> None:
     log = cute_cluster.client()

@@ -12,7 +12,7 @@ CONFLICT = Plays.refuse(409, "membership_conflict")
 
 
 @pytest.mark.parametrize("change", [("add_member", "n4", "10.0.0.4:9101"), ("remove_member", "n4")])
-async def test_the_change_under_way_may_be_ones_own(
+async def test_membership_conflict_after_a_lost_response_is_an_unknown_outcome(
     node: ScriptedNode, change: tuple[str, ...]
 ) -> None:
     method, *arguments = change
@@ -25,7 +25,9 @@ async def test_the_change_under_way_may_be_ones_own(
             await getattr(log, method)(*arguments)
 
 
-async def test_the_leaders_word_outlasts_a_last_attempt_without_time(node: ScriptedNode) -> None:
+async def test_leader_error_detail_survives_a_final_attempt_that_times_out(
+    node: ScriptedNode,
+) -> None:
     async def goes_on(node: ScriptedNode, *_: object) -> web.Response:
         node.freeze()
         return problem(504, "outcome_unknown", "maybe", detail="it goes on by itself")

@@ -26,7 +26,7 @@ from support.scripted_node import Plays, ScriptedNode
 NOBODY = "http://127.0.0.1:9"
 
 
-async def test_a_receipt_tells_the_offsets_and_moves_the_session_token(node: ScriptedNode) -> None:
+async def test_receipt_has_the_offsets_and_advances_the_session_token(node: ScriptedNode) -> None:
     async with AsyncClient([node.url]) as log:
         receipt = await log.produce("s", [b"a", "b", Record(b"c", key=b"k")])
 
@@ -46,7 +46,7 @@ async def test_a_503_is_tried_again_with_the_same_sequence(node: ScriptedNode) -
     assert [body["producer"] for body in node.appends] == [{"id": 1, "epoch": 0, "sequence": 0}] * 3
 
 
-async def test_a_lost_answer_leads_to_the_first_receipt(node: ScriptedNode) -> None:
+async def test_retry_after_a_lost_response_returns_the_original_receipt(node: ScriptedNode) -> None:
     node.plays = [Plays.hang_up(carry_out=True)]
     async with AsyncClient([node.url]) as log:
         receipt = await log.produce("s", b"a")
@@ -82,7 +82,7 @@ async def test_a_final_refusal_is_raised_at_once(node: ScriptedNode) -> None:
     assert len(node.appends) == 1
 
 
-async def test_a_condition_that_fails_tells_the_actual_offset(node: ScriptedNode) -> None:
+async def test_failed_condition_reports_the_actual_offset(node: ScriptedNode) -> None:
     async with AsyncClient([node.url]) as log:
         await log.produce("s", b"a", if_offset=0)
         with pytest.raises(ConditionFailed) as failed:
@@ -104,7 +104,7 @@ async def test_without_an_answer_until_the_deadline_the_outcome_is_unknown(
     assert node.appends[-1]["producer"] == {"id": 2, "epoch": 0, "sequence": 0}
 
 
-async def test_refusals_until_the_deadline_are_a_problem(node: ScriptedNode) -> None:
+async def test_refusals_until_the_deadline_raise_an_error(node: ScriptedNode) -> None:
     async with AsyncClient([node.url]) as log:
         await log.produce("s", b"connected")  # which may take longer than the next one has
         node.plays = [Plays.refuse(503, "no_leader")] * 100
@@ -115,7 +115,7 @@ async def test_refusals_until_the_deadline_are_a_problem(node: ScriptedNode) -> 
     assert node.producers == 1
 
 
-async def test_nobody_there_is_unreachable_and_not_unknown() -> None:
+async def test_no_reachable_node_raises_unreachable_not_unknown_outcome() -> None:
     async with AsyncClient([NOBODY]) as log:
         with pytest.raises(ClusterUnreachable):
             await log.produce("s", b"a", timeout=0.3)
@@ -135,14 +135,14 @@ async def test_another_node_is_asked_at_once(
     assert pauses == [0.0]
 
 
-async def test_an_expired_producer_is_replaced_unnoticed(node: ScriptedNode) -> None:
+async def test_expired_producer_is_replaced_transparently(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(409, "producer_expired")]
     async with AsyncClient([node.url]) as log:
         receipt = await log.produce("s", b"a")
     assert (receipt.first_offset, node.producers) == (0, 2)
 
 
-async def test_a_producer_that_expired_after_an_unanswered_attempt_leaves_it_open(
+async def test_producer_expiry_after_an_unanswered_attempt_is_an_unknown_outcome(
     node: ScriptedNode,
 ) -> None:
     node.plays = [Plays.hang_up(carry_out=False), Plays.refuse(409, "producer_expired")]
@@ -161,7 +161,7 @@ async def test_an_idempotency_key_takes_the_place_of_a_producer(node: ScriptedNo
     assert "producer" not in node.appends[0]
 
 
-async def test_a_cancelled_append_gives_its_producer_up(node: ScriptedNode) -> None:
+async def test_cancelled_append_discards_its_producer(node: ScriptedNode) -> None:
     never = asyncio.Event()
     node.plays = [Plays.after(never)]
     async with AsyncClient([node.url]) as log:
@@ -195,7 +195,7 @@ async def test_concurrent_appends_use_at_most_64_producers(node: ScriptedNode) -
         (("s", [b""]), {"key": b"k"}, ValueError),
     ],
 )
-async def test_wrong_arguments_are_told_before_anything_is_sent(
+async def test_invalid_arguments_are_refused_before_sending(
     node: ScriptedNode, arguments: tuple[Any, ...], options: dict[str, Any], kind: type[Exception]
 ) -> None:
     async with AsyncClient([node.url]) as log:

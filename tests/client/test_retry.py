@@ -21,7 +21,7 @@ from cute_logger.client.transport.retry import (
 )
 
 
-def test_pauses_double_up_to_the_longest() -> None:
+def test_backoff_doubles_up_to_the_maximum() -> None:
     backoff = Backoff(first_s=0.1, longest_s=1.0)
     assert [backoff.pause_s(n, draw=lambda: 1.0) for n in range(6)] == [
         0.1,
@@ -33,7 +33,7 @@ def test_pauses_double_up_to_the_longest() -> None:
     ]
 
 
-def test_jitter_takes_away_half_at_most() -> None:
+def test_jitter_reduces_backoff_by_at_most_half() -> None:
     assert Backoff(first_s=0.1).pause_s(0, draw=lambda: 0.0) == pytest.approx(0.05)
 
 
@@ -51,12 +51,12 @@ def test_other_nodes_are_asked_at_once_after_a_503() -> None:
     assert 0 < pause_s(NoLeader("?", retry_after_s=9.0), 0, Backoff(), all_tried=True) <= 0.05
 
 
-def test_throttling_is_heeded_at_once() -> None:
+def test_throttling_is_honoured_immediately() -> None:
     throttled = Throttled("?", retry_after_s=2.0)
     assert pause_s(throttled, 0, Backoff(), all_tried=False) == 2.0
 
 
-def test_only_what_may_end_otherwise_is_repeated() -> None:
+def test_only_retryable_failures_are_retried() -> None:
     assert is_worth_repeating(NoLeader("?"))
     assert is_worth_repeating(OutcomeUnknown("?"))
     assert not is_worth_repeating(UnknownStream("?", retryable=True))
@@ -68,16 +68,16 @@ def test_a_refusal_of_the_only_attempt_is_final() -> None:
 
 
 @pytest.mark.parametrize("kind", [UnknownStream, ProducerExpired, NoLeader])
-def test_a_refusal_after_an_unanswered_attempt_leaves_the_outcome_open(kind: type[Refused]) -> None:
+def test_refusal_after_an_unanswered_attempt_is_an_unknown_outcome(kind: type[Refused]) -> None:
     assert isinstance(settled(kind("?"), unanswered=True), OutcomeUnknown)
 
 
-def test_a_refusal_that_meets_every_attempt_settles_the_unanswered_one() -> None:
+def test_refusal_that_applies_to_every_attempt_resolves_the_unanswered_one() -> None:
     refusal = RecordTooLarge("?")
     assert settled(refusal, unanswered=True) is refusal
 
 
-def test_a_condition_settles_an_unanswered_attempt_once_it_lies_behind() -> None:
+def test_failed_offset_condition_is_final_once_the_stream_is_past_it() -> None:
     behind = ConditionFailed("?", facts={"actual": 8})
     ahead = ConditionFailed("?", facts={"actual": 3})
 

@@ -37,7 +37,7 @@ def counts(node: ScriptedNode) -> list[int]:
     return [batches[sequence] for sequence in sorted(batches)]
 
 
-async def test_the_future_is_of_the_offsets_of_all(node: ScriptedNode) -> None:
+async def test_send_many_future_resolves_to_all_offsets(node: ScriptedNode) -> None:
     async with producing(node.url) as producer:
         assert await (await producer.send_many([b"a", b"b"])) == [0, 1]
         assert await (await producer.send_many(b"%d" % i for i in range(3))) == [2, 3, 4]
@@ -45,7 +45,7 @@ async def test_the_future_is_of_the_offsets_of_all(node: ScriptedNode) -> None:
     assert node.values == [b"a", b"b", b"0", b"1", b"2"]
 
 
-async def test_single_and_many_keep_one_order_in_one_batch(node: ScriptedNode) -> None:
+async def test_send_and_send_many_keep_their_order_in_one_batch(node: ScriptedNode) -> None:
     async with producing(node.url, linger_ms=60_000) as producer:
         first = await producer.send(b"0")
         second = await producer.send(b"1")
@@ -60,7 +60,7 @@ async def test_single_and_many_keep_one_order_in_one_batch(node: ScriptedNode) -
     assert counts(node) == [8]
 
 
-async def test_what_is_too_much_for_a_batch_goes_into_several(node: ScriptedNode) -> None:
+async def test_send_many_splits_records_into_several_batches(node: ScriptedNode) -> None:
     values = [b"%04d" % i for i in range(2000)]
     async with producing(node.url, batch_bytes=200, in_flight=8) as producer:
         first = await producer.send(b"first")
@@ -72,7 +72,7 @@ async def test_what_is_too_much_for_a_batch_goes_into_several(node: ScriptedNode
     assert max(counts(node)) * len(values[0]) < 200
 
 
-async def test_a_batch_has_so_many_records_at_most(node: ScriptedNode) -> None:
+async def test_batch_record_count_is_limited(node: ScriptedNode) -> None:
     async with producing(node.url, batch_records=10, linger_ms=60_000) as producer:
         await producer.send(b"x")
         await producer.send_many([b"y"] * 24)
@@ -91,7 +91,7 @@ async def test_a_full_batch_does_not_wait(node: ScriptedNode) -> None:
             assert await (await producer.send_many([b"a", b"b"])) == [0, 1]
 
 
-async def test_what_others_append_may_come_between(node: ScriptedNode) -> None:
+async def test_other_appends_may_interleave_with_send_many(node: ScriptedNode) -> None:
     async def other_first(
         node: ScriptedNode, request: web.Request, body: dict[str, Any]
     ) -> web.StreamResponse:
@@ -103,7 +103,7 @@ async def test_what_others_append_may_come_between(node: ScriptedNode) -> None:
         assert await (await producer.send_many([b"a", b"b", b"c", b"d"])) == [0, 1, 3, 4]
 
 
-async def test_it_waits_while_the_buffer_is_full(node: ScriptedNode) -> None:
+async def test_send_many_waits_while_the_buffer_is_full(node: ScriptedNode) -> None:
     slow = asyncio.Event()
     node.plays = [Plays.after(slow)]
     async with producing(node.url, buffer_bytes=200, linger_ms=0, in_flight=9) as producer:
@@ -117,7 +117,7 @@ async def test_it_waits_while_the_buffer_is_full(node: ScriptedNode) -> None:
     assert node.values == values
 
 
-async def test_a_refused_batch_in_the_middle_is_told_apart(node: ScriptedNode) -> None:
+async def test_refused_middle_batch_raises_mixed_outcome(node: ScriptedNode) -> None:
     slow = asyncio.Event()
     node.plays = [Plays.refuse_value(b"c", slow, 413, "record_too_large")] * 3
     async with producing(node.url, batch_records=2, in_flight=3) as producer:
@@ -135,7 +135,7 @@ async def test_a_refused_batch_in_the_middle_is_told_apart(node: ScriptedNode) -
     assert node.values == [b"a", b"b", b"e", b"f"]
 
 
-async def test_when_all_are_refused_it_is_refused(node: ScriptedNode) -> None:
+async def test_send_many_is_refused_when_every_batch_is_refused(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(413, "record_too_large")] * 2
     async with producing(node.url, batch_records=2, in_flight=1) as producer:
         future = await producer.send_many([b"a", b"b", b"c", b"d"])
@@ -144,14 +144,14 @@ async def test_when_all_are_refused_it_is_refused(node: ScriptedNode) -> None:
     assert node.values == []
 
 
-async def test_without_a_cluster_it_is_refused() -> None:
+async def test_send_many_is_refused_without_a_cluster() -> None:
     async with producing("http://127.0.0.1:9", batch_records=1, timeout=0.3) as producer:
         future = await producer.send_many([b"a", b"b", b"c"])
         with pytest.raises(ClusterUnreachable):
             await future
 
 
-async def test_an_unknown_outcome_of_all_is_unknown(node: ScriptedNode) -> None:
+async def test_send_many_outcome_is_unknown_when_every_batch_is_unknown(node: ScriptedNode) -> None:
     async with producing(node.url, batch_records=1, in_flight=2, timeout=2) as producer:
         await (await producer.send(b"connected"))
         node.plays = [Plays.hang_up(carry_out=False)] * 1000
@@ -163,7 +163,9 @@ async def test_an_unknown_outcome_of_all_is_unknown(node: ScriptedNode) -> None:
         assert await (await producer.send_many([b"after"])) == [1]
 
 
-async def test_an_unknown_outcome_behind_what_is_in_is_told_apart(node: ScriptedNode) -> None:
+async def test_unknown_outcome_after_a_written_batch_raises_mixed_outcome(
+    node: ScriptedNode,
+) -> None:
     async with producing(node.url, batch_records=2, in_flight=1, timeout=2) as producer:
         await (await producer.send(b"connected"))
         node.plays = [None, *[Plays.hang_up(carry_out=False)] * 1000]
@@ -176,7 +178,7 @@ async def test_an_unknown_outcome_behind_what_is_in_is_told_apart(node: Scripted
     assert isinstance(unknown[1], OutcomeUnknown)
 
 
-async def test_a_lost_answer_is_asked_for_again(node: ScriptedNode) -> None:
+async def test_send_many_retries_after_a_lost_response(node: ScriptedNode) -> None:
     node.plays = [Plays.hang_up(carry_out=True), Plays.hang_up(carry_out=False)]
     async with producing(node.url, batch_records=2) as producer:
         future = await producer.send_many([b"%d" % i for i in range(6)])
@@ -184,7 +186,7 @@ async def test_a_lost_answer_is_asked_for_again(node: ScriptedNode) -> None:
     assert node.values == [b"%d" % i for i in range(6)]
 
 
-async def test_a_closed_producer_takes_nothing(node: ScriptedNode) -> None:
+async def test_closed_producer_refuses_records(node: ScriptedNode) -> None:
     async with producing(node.url) as producer:
         await producer.close()
         for values in ([b"a"], []):
@@ -193,7 +195,7 @@ async def test_a_closed_producer_takes_nothing(node: ScriptedNode) -> None:
     assert node.appends == []
 
 
-async def test_what_was_not_accepted_when_the_producer_closed_is_refused(
+async def test_records_not_yet_accepted_at_close_are_refused(
     node: ScriptedNode,
 ) -> None:
     node.plays = [Plays.after(asyncio.Event())]
@@ -209,7 +211,7 @@ async def test_what_was_not_accepted_when_the_producer_closed_is_refused(
     assert isinstance(rest[1], Refused)
 
 
-async def test_who_aborts_hears_of_it_from_the_futures_alone(node: ScriptedNode) -> None:
+async def test_abort_reports_failures_only_through_futures(node: ScriptedNode) -> None:
     node.plays = [Plays.after(asyncio.Event())]
     async with producing(node.url, linger_ms=0) as producer:
         sent = await producer.send(b"a")
@@ -234,7 +236,7 @@ async def test_who_aborts_hears_of_it_from_the_futures_alone(node: ScriptedNode)
         (None, TypeError),
     ],
 )
-async def test_wrong_values_are_told_before_any_is_accepted(
+async def test_invalid_values_are_refused_before_any_is_accepted(
     node: ScriptedNode, values: Any, kind: type[Exception]
 ) -> None:
     async with producing(node.url, buffer_bytes=1000) as producer:
@@ -243,7 +245,7 @@ async def test_wrong_values_are_told_before_any_is_accepted(
     assert node.appends == []
 
 
-async def test_who_gives_its_future_up_does_not_disturb_the_rest(node: ScriptedNode) -> None:
+async def test_cancelled_future_does_not_affect_other_records(node: ScriptedNode) -> None:
     async with producing(node.url, linger_ms=60_000) as producer:
         given_up = await producer.send_many([b"a", b"b"])
         given_up.cancel()
@@ -253,7 +255,7 @@ async def test_who_gives_its_future_up_does_not_disturb_the_rest(node: ScriptedN
     assert node.values == [b"a", b"b", b"c"]
 
 
-async def test_a_call_cancelled_while_it_waits_has_sent_a_part(node: ScriptedNode) -> None:
+async def test_send_many_cancelled_while_blocked_has_sent_a_prefix(node: ScriptedNode) -> None:
     slow = asyncio.Event()
     node.plays = [Plays.after(slow)]
     async with producing(node.url, buffer_bytes=100, linger_ms=0) as producer:
@@ -265,7 +267,7 @@ async def test_a_call_cancelled_while_it_waits_has_sent_a_part(node: ScriptedNod
     assert node.values == [b"a" * 50, b"c"]
 
 
-async def test_what_is_settled_leaves_nothing_for_the_garbage_collector(node: ScriptedNode) -> None:
+async def test_completed_sends_leave_nothing_for_the_garbage_collector(node: ScriptedNode) -> None:
     async with producing(node.url, batch_records=2, linger_ms=0) as producer:
         gc.disable()
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from cute_logger.client.transport.session import Session
 
 
-def test_a_cluster_is_followed_once() -> None:
+def test_session_switches_to_a_replacement_cluster_once() -> None:
     session = Session()
     assert session.hear("old", 1.0)
     assert not session.hear("new", 3.0)

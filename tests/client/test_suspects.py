@@ -132,7 +132,7 @@ class Process:
 
 
 @pytest.mark.parametrize("attempts", [1, 2, 3, 5])
-async def test_who_crashes_its_worker_is_a_dead_letter_and_nobody_else(
+async def test_only_the_job_that_crashes_its_worker_becomes_a_dead_letter(
     attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_module, "GATHER_S", 0.001)
@@ -152,7 +152,7 @@ async def test_who_crashes_its_worker_is_a_dead_letter_and_nobody_else(
 
 
 @pytest.mark.parametrize("attempts", [3, 5])
-async def test_jobs_behind_one_that_crashes_keep_all_their_attempts(
+async def test_jobs_after_a_crashing_job_keep_all_their_attempts(
     attempts: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else the next `kill -9` makes a dead letter of whichever of them is under way."""

@@ -81,7 +81,7 @@ def test_several_threads_may_share_a_client(remote: ScriptedNode) -> None:
         assert len(log.read("s")) == 8
 
 
-def test_a_closed_client_says_so_and_closes_twice(remote: ScriptedNode) -> None:
+def test_closed_client_refuses_calls_and_close_is_idempotent(remote: ScriptedNode) -> None:
     log = Client([remote.url])
     log.close()
     log.close()

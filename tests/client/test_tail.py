@@ -21,7 +21,7 @@ async def take(log: AsyncClient, count: int, *args: Any, **options: Any) -> list
     return taken
 
 
-async def test_a_tail_waits_for_what_comes(node: ScriptedNode) -> None:
+async def test_tail_waits_for_new_records(node: ScriptedNode) -> None:
     async with AsyncClient([node.url]) as log:
         await log.produce("s", b"a")
         tail = asyncio.create_task(take(log, 2, 0))
@@ -35,9 +35,7 @@ async def test_a_negative_start_counts_from_the_end(node: ScriptedNode) -> None:
         assert [r.value for r in await take(log, 2, -2)] == [b"b", b"c"]
 
 
-async def test_a_tail_goes_on_at_another_node_where_it_stopped(
-    node: ScriptedNode, second_node: ScriptedNode
-) -> None:
+async def test_tail_resumes_on_another_node(node: ScriptedNode, second_node: ScriptedNode) -> None:
     node.values = [b"a", b"b"]
     second_node.values = [b"a", b"b", b"c"]
     async with AsyncClient([node.url, second_node.url]) as log:
@@ -52,7 +50,7 @@ async def test_a_tail_goes_on_at_another_node_where_it_stopped(
     assert taken == [b"a", b"b", b"c"]
 
 
-async def test_a_node_that_is_cut_off_and_has_nothing_new_is_left(
+async def test_tail_leaves_an_isolated_node_without_new_records(
     node: ScriptedNode, second_node: ScriptedNode
 ) -> None:
     second_node.values = [b"a"]
@@ -76,7 +74,7 @@ async def test_a_503_does_not_end_a_tail(node: ScriptedNode) -> None:
         assert [r.value for r in await take(log, 1, 0)] == [b"a"]
 
 
-async def test_removed_records_are_told(node: ScriptedNode) -> None:
+async def test_tail_reports_removed_records(node: ScriptedNode) -> None:
     node.values = [b"a", b"b", b"c"]
     node.log_start_offset = 2
     async with AsyncClient([node.url]) as log:
@@ -85,7 +83,7 @@ async def test_removed_records_are_told(node: ScriptedNode) -> None:
     assert (gap.value.start, gap.value.end) == (0, 2)
 
 
-async def test_removed_records_are_skipped_if_wanted(node: ScriptedNode) -> None:
+async def test_tail_skips_removed_records_on_request(node: ScriptedNode) -> None:
     node.values = [b"a", b"b", b"c"]
     node.log_start_offset = 2
     async with AsyncClient([node.url]) as log:
@@ -99,7 +97,7 @@ async def test_a_final_refusal_ends_a_tail(node: ScriptedNode) -> None:
             await take(log, 1, 0)
 
 
-async def test_wrong_arguments_are_told(node: ScriptedNode) -> None:
+async def test_tail_refuses_invalid_arguments(node: ScriptedNode) -> None:
     async with AsyncClient([node.url]) as log:
         with pytest.raises(ValueError, match="on_gap"):
             await take(log, 1, 0, on_gap="ignore")
@@ -107,7 +105,7 @@ async def test_wrong_arguments_are_told(node: ScriptedNode) -> None:
             await take(log, 1, "0")
 
 
-async def test_read_iter_pages_up_to_the_end_of_the_call(node: ScriptedNode) -> None:
+async def test_read_iter_stops_at_the_end_as_of_the_call(node: ScriptedNode) -> None:
     node.values = [b"%d" % i for i in range(25)]
     async with AsyncClient([node.url]) as log:
         whole = [r.offset async for r in log.read_iter("s", page_records=10)]

@@ -41,15 +41,15 @@ def test_another_leader_of_a_newer_term_ends_the_wait_at_once() -> None:
     [View(B, 3, B), View(B, 4, None), View(B, 4, A), View(A, 4, B)],
     ids=["the same term", "nobody leads yet", "the node asked leads", "the node asked says so"],
 )
-def test_else_it_is_waited_for(view: View) -> None:
+def test_wait_continues_without_a_newer_leader(view: View) -> None:
     assert not leaves(view)
 
 
-def test_without_a_term_that_was_known_a_leader_elsewhere_is_no_news() -> None:
+def test_other_leader_is_ignored_when_no_term_was_known() -> None:
     assert not leaves(View(B, 4, B), term=0)
 
 
-def test_a_node_that_says_nothing_is_left_for_another_leader() -> None:
+def test_silent_node_is_abandoned_for_another_leader() -> None:
     assert leaves(View(B, 3, B), now=100.0 + SILENT_S)
     assert not leaves(View(B, 3, B), now=100.0 + SILENT_S, heard_at=100.1)
 
@@ -62,11 +62,11 @@ def test_a_write_waits_longer_for_the_leader_than_a_read() -> None:
     assert not leaves(view, now=100.0 + LEADER_SILENT_S, heard_at=101.0)
 
 
-def test_a_node_may_hold_a_long_poll_back() -> None:
+def test_node_may_delay_a_long_poll() -> None:
     assert not leaves(View(B, 4, B), since=130.0)
 
 
-def test_an_overdue_page_is_given_up_if_the_leader_does_not_hear_the_node_either() -> None:
+def test_overdue_read_is_abandoned_if_the_leader_also_lost_the_node() -> None:
     page = replace(waiting(writes=False), is_held=True)
     assert reason_to_leave(page, View(B, 3, B, [A]), 0.0, page.since)
     assert not reason_to_leave(page, View(B, 3, B), 0.0, page.since)
@@ -89,7 +89,7 @@ def elect(term: int, leader: ScriptedNode, *nodes: ScriptedNode) -> None:
         each.view = {"node": named[each], "leader": named[leader], "term": term, "nodes": members}
 
 
-async def test_a_frozen_leader_is_left_when_the_others_have_another(
+async def test_frozen_leader_is_abandoned_once_another_is_elected(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The first answer that names the new leader decides, not a long silence of the old one."""
@@ -129,7 +129,7 @@ async def test_a_slow_leader_is_waited_for(cluster: tuple[ScriptedNode, Scripted
     assert first.looks_at_once == second.looks_at_once == 1
 
 
-async def test_who_waits_for_nothing_asks_nobody(
+async def test_idle_client_sends_no_probes(
     cluster: tuple[ScriptedNode, ScriptedNode], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # On a busy machine a node may seem far, and would be probed again.
@@ -157,7 +157,7 @@ async def test_a_read_leaves_a_node_that_is_frozen(
         assert await log.read("s", timeout=60) == []
 
 
-async def test_nobody_waits_for_a_leader_that_cannot_be_reached_but_it_is_found_later(
+async def test_unreachable_leader_blocks_no_call_and_is_found_later(
     cluster: tuple[ScriptedNode, ScriptedNode],
 ) -> None:
     """The advertised address is unreachable at first, as it is behind a tunnel."""
@@ -173,7 +173,7 @@ async def test_nobody_waits_for_a_leader_that_cannot_be_reached_but_it_is_found_
             await log.produce("s", b"directly")
 
 
-async def test_a_member_that_was_learnt_goes_on_when_the_only_node_given_hangs(
+async def test_discovered_member_serves_when_the_only_configured_node_hangs(
     cluster: tuple[ScriptedNode, ScriptedNode],
 ) -> None:
     given, other = cluster

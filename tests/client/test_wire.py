@@ -13,7 +13,7 @@ from cute_logger.client.protocol.batches import pack_rows, row_of
 from cute_logger.client.record import Record, record_of, records_of
 
 
-def test_an_append_of_a_transaction_is_this_msgpack() -> None:
+def test_transaction_append_has_the_expected_msgpack_encoding() -> None:
     packed = [wire.pack_record(Record(b"\xff", key=b"k", headers={"a": "b"}, timestamp=5))]
     body = wire.pack_append(packed, stream="s", conditions={"offset": 3})
 
@@ -24,7 +24,7 @@ def test_an_append_of_a_transaction_is_this_msgpack() -> None:
     }
 
 
-def test_what_is_not_given_is_left_out_but_a_tombstone_is_nil() -> None:
+def test_unset_fields_are_omitted_but_a_tombstone_is_nil() -> None:
     assert wire.pack_record(Record(None)) == b"\x81\xa5value\xc0"
     assert wire.pack_append([wire.pack_record(Record(b""))], stream="s", conditions={}) == (
         b"\x82\xa6stream\xa1s\xa7records\x91\x81\xa5value\xc4\x00"
@@ -37,14 +37,14 @@ def test_json_shapes_keep_every_byte(value: bytes | None) -> None:
     assert wire.record_from(json.loads(json.dumps(wire.json_shape(record)))) == record
 
 
-def test_bytes_that_are_no_text_travel_as_base64() -> None:
+def test_binary_data_is_sent_as_base64() -> None:
     shape = wire.json_shape(Record(b"\xff"))
     assert shape["value_b64"] == base64.b64encode(b"\xff").decode()
     assert "value" not in shape
 
 
 @pytest.mark.parametrize("shape", [{"value": 5}, {"value_b64": "?"}, {"value_b64": 5}, []])
-def test_a_malformed_record_is_told(shape: object) -> None:
+def test_malformed_record_raises_an_error(shape: object) -> None:
     with pytest.raises(wire.MalformedAnswer):
         wire.record_from(shape)  # type: ignore[arg-type]
 
@@ -53,7 +53,7 @@ def test_a_malformed_record_is_told(shape: object) -> None:
     ("content_type", "body"),
     [("application/json", b"{"), ("application/msgpack", b"\x91"), ("text/html", b"<p>")],
 )
-def test_a_malformed_body_is_told(content_type: str, body: bytes) -> None:
+def test_malformed_body_raises_an_error(content_type: str, body: bytes) -> None:
     with pytest.raises(wire.MalformedAnswer):
         wire.decode_body(content_type, body)
 
@@ -85,12 +85,12 @@ def test_a_problem_becomes_the_error_of_its_code() -> None:
     assert error.facts == {"actual": 7}
 
 
-def test_a_side_effect_that_may_be_makes_the_outcome_unknown() -> None:
+def test_possible_side_effect_makes_the_outcome_unknown() -> None:
     assert isinstance(answer(500, code="no_leader", side_effect="maybe"), errors.OutcomeUnknown)
     assert isinstance(answer(504, code="outcome_unknown"), errors.OutcomeUnknown)
 
 
-def test_a_failure_that_is_no_problem_of_ours_leaves_the_outcome_open_above_499() -> None:
+def test_foreign_5xx_response_is_an_unknown_outcome() -> None:
     html = {"Content-Type": "text/html"}
     assert isinstance(wire.error_from(502, html, b"<p>"), errors.OutcomeUnknown)
     assert type(wire.error_from(404, html, b"<p>")) is errors.Refused
@@ -101,7 +101,7 @@ def test_an_unknown_code_keeps_its_name() -> None:
     assert (type(error), error.code) == (errors.Refused, "brand_new")
 
 
-def test_what_is_not_built_is_refused() -> None:
+def test_not_implemented_maps_to_refused() -> None:
     assert type(answer(501, code="not_implemented")) is errors.Refused
 
 
@@ -124,7 +124,7 @@ def test_a_value_of_the_wrong_type_is_a_type_error(wrong: object) -> None:
         records_of(wrong)  # type: ignore[arg-type]
 
 
-def test_a_record_does_not_take_a_second_key() -> None:
+def test_record_with_a_separate_key_argument_is_refused() -> None:
     with pytest.raises(ValueError, match="in the Record itself"):
         record_of(Record(b""), key=b"k")
 
@@ -149,7 +149,7 @@ def test_a_record_is_a_frozen_value() -> None:
     assert Record(b"v").headers is not Record(b"v").headers
 
 
-def test_subclasses_are_sent_as_what_they_are_of() -> None:
+def test_subclasses_are_encoded_as_their_base_types() -> None:
     class Text(str):
         def __str__(self) -> str:
             return "another"

@@ -51,34 +51,34 @@ async def check_it_is_no_hindrance(wrong: str, node: ScriptedNode) -> None:
 
 
 @pytest.mark.parametrize("status", [200, 204, 302, 400, 401, 403, 404, 405, 501, 502])
-async def test_another_web_server(status: int, node: ScriptedNode) -> None:
+async def test_client_skips_a_foreign_web_server(status: int, node: ScriptedNode) -> None:
     async with something_else(status) as wrong:
         await check_it_is_no_hindrance(wrong, node)
 
 
-async def test_something_that_speaks_no_http(node: ScriptedNode) -> None:
+async def test_client_skips_a_non_http_server(node: ScriptedNode) -> None:
     async with something_without_http() as wrong:
         await check_it_is_no_hindrance(wrong, node)
 
 
 @pytest.mark.parametrize("wrong", ["http://no-such-name.invalid:1", "localhost:9", "https://{}"])
-async def test_nobody_there(wrong: str, node: ScriptedNode) -> None:
+async def test_client_skips_an_address_without_a_listener(wrong: str, node: ScriptedNode) -> None:
     await check_it_is_no_hindrance(wrong.format(node.url.removeprefix("http://")), node)
 
 
-async def test_no_right_one_is_told_with_what_was_there_instead() -> None:
+async def test_error_describes_what_answered_instead_of_a_node() -> None:
     async with something_else(404) as wrong, AsyncClient([wrong], timeout=3) as log:
         with pytest.raises(ClusterUnreachable, match="not from a node: HTTP status 404"):
             await log.produce("s", "a")
 
 
-async def test_what_a_proxy_has_passed_on_may_have_been_done() -> None:
+async def test_request_forwarded_by_a_proxy_may_have_been_applied() -> None:
     async with something_else(502) as proxy, AsyncClient([proxy], timeout=3) as log:
         with pytest.raises(OutcomeUnknown):
             await log.produce("s", "a", idempotency_key="k")
 
 
-async def test_who_runs_out_of_time_between_two_attempts_hears_why(
+async def test_timeout_between_attempts_reports_the_last_error(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async def oversleep(*_: object) -> None:

@@ -10,7 +10,7 @@ from campaigns.drills.drilled import drilled
 from cute_logger.testing import CuteCluster
 
 
-async def test_nothing_is_lost_and_nothing_done_twice(
+async def test_example_applications_lose_and_duplicate_nothing(
     cute_cluster: CuteCluster, tmp_path: Path
 ) -> None:
     work = partial(keep_busy, tmp_path / "app.log", 1)

@@ -61,7 +61,7 @@ def holders(folder: Path, secret: bytes) -> set[str]:
             continue
 
 
-async def test_a_key_is_forgotten_by_readers_then_disks_then_backups(
+async def test_key_is_erased_from_reads_then_disks_then_backups(
     node: ProcessCluster, tmp_path: Path
 ) -> None:
     await node.leader()

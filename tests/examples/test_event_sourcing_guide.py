@@ -17,7 +17,7 @@ COMMAND = re.compile(r"^ {4}\$ (.*)\n((?: {4}(?!\$).*\n)*)", re.MULTILINE)
 """A command, and the lines below it, in which `…` stands for anything."""
 
 
-def test_the_story_runs_as_it_is_told(cute_cluster: CuteCluster, tmp_path: Path) -> None:
+def test_event_sourcing_guide_runs_as_documented(cute_cluster: CuteCluster, tmp_path: Path) -> None:
     guide = "".join((DOCS / page).read_text() for page in PAGES)
     guide = guide.replace("localhost:8101", cute_cluster.urls[0].removeprefix("http://"))
     files, commands = FILE.findall(guide), COMMAND.findall(guide)

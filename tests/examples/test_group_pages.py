@@ -29,7 +29,9 @@ DEADLINE_S = 60
 @pytest.mark.parametrize(
     "program", PROGRAMS, ids=["mails", "billing", "audit", "mailers", "painters"]
 )
-def test_a_program_does_all_there_is(cute_cluster: CuteCluster, program: str) -> None:
+def test_consumer_and_worker_examples_process_all_records(
+    cute_cluster: CuteCluster, program: str
+) -> None:
     ((stream, group),) = re.findall(r'\("(\w+)", group="(\w+)"', program)
     made_in, made = MADE.get(group, ("jobs.dead", []))
     log = cute_cluster.client()

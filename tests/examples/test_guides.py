@@ -129,7 +129,7 @@ def shape(answer: str) -> str:
 @pytest.mark.parametrize(
     "page", ["README.md", "docs/http.md", "docs/retention.md", "docs/workers.md#Over HTTP"]
 )
-def test_a_session_is_answered_as_shown(cluster: CuteCluster, page: str) -> None:
+def test_shell_sessions_print_the_documented_output(cluster: CuteCluster, page: str) -> None:
     type_session(cluster, page)
 
 
@@ -144,14 +144,14 @@ def test_every_program_creates_the_streams_that_it_uses() -> None:
             assert {*used} <= {*created}, (page, program)
 
 
-def test_the_shell_takes_every_command(cluster: CuteCluster) -> None:
+def test_documented_commands_are_valid_shell(cluster: CuteCluster) -> None:
     for command, _ in commands("docs/shell.md"):
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
     assert cluster.client().stream("orders").high_watermark == 2001
     assert cluster.client().stream("copy").high_watermark == 2001
 
 
-def test_the_programs_about_python_print_what_they_say(cluster: CuteCluster) -> None:
+def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> None:
     assert [python(cluster, each) for each in programs("docs/python.md")] == [
         "0 b'c7' b'two apples'\n",
         "1 10000\n",
@@ -201,7 +201,7 @@ def test_two_workers_do_each_night_once_and_leave_one_job_pending(cluster: CuteC
     assert output.read_text() == "".join(f"the report for {day}\n" for day in days[:-1])
 
 
-def test_a_nightly_batch_takes_what_is_new_and_exits(cluster: CuteCluster) -> None:
+def test_nightly_batch_processes_new_records_and_exits(cluster: CuteCluster) -> None:
     _, program = programs("docs/workers.md#Scheduled jobs")
     assert python(cluster, program) == ""
     for order in ("two apples", "a pear"):

@@ -24,7 +24,7 @@ PROGRAMS = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)
 DEADLINE_S = 60
 
 
-def test_its_programs_run(cute_cluster: CuteCluster) -> None:
+def test_kafka_guide_programs_run(cute_cluster: CuteCluster) -> None:
     address = cute_cluster.urls[0].removeprefix("http://")
     producing, consuming, _, creating, packing, placing = (
         [sys.executable, "-P", "-W", "ignore", "-c", program.replace("localhost:8101", address)]
@@ -44,7 +44,7 @@ def test_its_programs_run(cute_cluster: CuteCluster) -> None:
             reading.terminate()
 
 
-def test_its_copier_copies_once_through_a_rebalance_and_a_failover(
+def test_kafka_copier_is_exactly_once_across_rebalance_and_failover(
     cute_cluster: CuteCluster,
 ) -> None:
     nodes = ",".join(url.removeprefix("http://") for url in cute_cluster.urls)
@@ -83,7 +83,7 @@ def test_its_copier_copies_once_through_a_rebalance_and_a_failover(
         assert len(copied()) == len(sent)
 
 
-def test_its_javascript_runs(cute_cluster: CuteCluster) -> None:
+def test_kafka_javascript_example_runs(cute_cluster: CuteCluster) -> None:
     if "kafkajs" not in available():
         pytest.skip("there is no npm")
     (program,) = re.findall(r"^```js\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)

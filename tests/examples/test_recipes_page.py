@@ -94,9 +94,7 @@ def until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-def test_an_outbox_is_sent_once_also_when_its_sender_dies_in_between(
-    log: Client, page: Programs
-) -> None:
+def test_outbox_is_sent_once_despite_a_sender_crash(log: Client, page: Programs) -> None:
     shop, sender = RECIPES["From a database into a stream"]
     page.run(shop)
     page.run(shop)
@@ -130,7 +128,7 @@ def customers(path: Path) -> dict[bytes, int]:
     return {}
 
 
-def test_postgresql_counts_each_record_once_whatever_the_group_says(
+def test_postgresql_counts_each_record_once_regardless_of_group_offset(
     log: Client, page: Programs
 ) -> None:
     binaries = programs()
@@ -226,7 +224,7 @@ def test_an_audit_trail_can_be_searched(log: Client, page: Programs) -> None:
         log.delete_stream("audit")
 
 
-def test_a_user_name_is_given_once(log: Client, page: Programs) -> None:
+def test_user_name_is_assigned_only_once(log: Client, page: Programs) -> None:
     (program,) = RECIPES["Unique user names"]
     assert page.run(program) == 'ann True False\n"ann" True False\n4711 True False\n'
     odd = ['"q"', ' "q" ', "q", "null", "1e999", "[1]", "", "\\", "ü😀", "\0", "x" * 600, "x" * 601]

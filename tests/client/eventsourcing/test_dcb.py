@@ -38,7 +38,9 @@ def appended(
     return None
 
 
-def test_random_queries_and_conditions_are_answered_as_in_memory(recorder: CuteDCBRecorder) -> None:
+def test_dcb_recorder_matches_the_in_memory_recorder_on_random_queries(
+    recorder: CuteDCBRecorder,
+) -> None:
     model, dice, head = InMemoryDCBRecorder(), random.Random(1), 0
 
     def some(most: int) -> list[str]:
@@ -64,7 +66,7 @@ def test_random_queries_and_conditions_are_answered_as_in_memory(recorder: CuteD
         assert [*islice(subscription, len(wanted))] == wanted != []
 
 
-def test_a_long_read_is_whole_and_shows_one_moment(recorder: CuteDCBRecorder) -> None:
+def test_long_dcb_read_is_a_complete_snapshot(recorder: CuteDCBRecorder) -> None:
     count = extent(12_000, 100_000)
     for _ in range(count // 4000):
         recorder.append([DCBEvent("Joined", b"", ["course"])] * 4000)
@@ -76,7 +78,7 @@ def test_a_long_read_is_whole_and_shows_one_moment(recorder: CuteDCBRecorder) ->
     assert (len(list(limited)), limited.head) == (10_001, 10_002)
 
 
-def test_what_would_not_be_found_again_is_refused(recorder: CuteDCBRecorder) -> None:
+def test_dcb_recorder_refuses_invalid_tags_and_oversized_queries(recorder: CuteDCBRecorder) -> None:
     for tags in ("course", [17]):
         with pytest.raises(TypeError, match="tags"):
             recorder.append([DCBEvent("Joined", b"", tags)])
@@ -85,7 +87,7 @@ def test_what_would_not_be_found_again_is_refused(recorder: CuteDCBRecorder) -> 
 
 
 @pytest.mark.beyond_sample
-def test_no_seat_is_given_twice_when_the_leader_dies(
+def test_dcb_boundary_holds_across_leader_failure(
     cluster: CuteCluster, recorder: CuteDCBRecorder
 ) -> None:
     seats, has_begun = extent(30, 300), threading.Event()

@@ -54,7 +54,7 @@ def versions(found: Iterable[StoredEvent]) -> list[int]:
     return [each.originator_version for each in found]
 
 
-def test_a_long_aggregate_is_read_whole_and_in_any_part(recorder: CuteApplicationRecorder) -> None:
+def test_long_aggregate_is_read_in_full_or_by_range(recorder: CuteApplicationRecorder) -> None:
     count, account = extent(12_000, 100_000), uuid4()
     for start in range(0, count, 4000):
         recorder.insert_events(events(account, range(start, start + 4000)))
@@ -76,7 +76,7 @@ def test_a_long_aggregate_is_read_whole_and_in_any_part(recorder: CuteApplicatio
     assert recorder.select_notifications(last + 100, 5) == []
 
 
-def test_ids_come_back_as_they_were_and_share_no_events(recorder: CuteApplicationRecorder) -> None:
+def test_aggregate_ids_round_trip_and_do_not_collide(recorder: CuteApplicationRecorder) -> None:
     ids = [uuid4(), str(uuid4()), "a", "a/", "a/0000000000000000001", "a%2F", "4711", '"a"', ""]
     ids += ["ü😀", "\0", "x" * 400, "x" * 600, "x" * 601]
     for each in ids:
@@ -89,7 +89,7 @@ def test_ids_come_back_as_they_were_and_share_no_events(recorder: CuteApplicatio
 
 
 @pytest.mark.parametrize("saved", [range(4, 7), range(1, 50), range(5, 50)])
-def test_a_taken_version_refuses_the_whole_save_wherever_it_stands(
+def test_version_conflict_at_any_position_refuses_the_whole_save(
     recorder: CuteApplicationRecorder, saved: range
 ) -> None:
     recorder.insert_events(events("ann", [5]))
@@ -98,7 +98,7 @@ def test_a_taken_version_refuses_the_whole_save_wherever_it_stands(
     assert recorder.max_notification_id() == 1
 
 
-def test_a_version_between_those_of_a_save_is_not_in_its_way(
+def test_existing_version_between_saved_versions_is_not_a_conflict(
     recorder: CuteApplicationRecorder,
 ) -> None:
     recorder.insert_events(events("a", [10]))
@@ -108,7 +108,7 @@ def test_a_version_between_those_of_a_save_is_not_in_its_way(
     assert versions(recorder.select_events("a", gt=8, lte=12)) == [9, 10, 11]
 
 
-def test_more_aggregates_than_an_append_has_conditions_are_one_save(factory: Factory) -> None:
+def test_save_may_span_more_aggregates_than_the_append_condition_limit(factory: Factory) -> None:
     recorder = factory.process_recorder()
     many = [event for number in range(150) for event in events(f"a{number}", [1, 2])]
     many += events("long", range(20))
@@ -120,7 +120,7 @@ def test_more_aggregates_than_an_append_has_conditions_are_one_save(factory: Fac
     assert versions(recorder.select_notifications(2, 1000)) == versions(many)
 
 
-def test_what_cannot_be_stored_or_read_is_named(recorder: CuteApplicationRecorder) -> None:
+def test_recorder_errors_name_the_invalid_event(recorder: CuteApplicationRecorder) -> None:
     with pytest.raises(DataError, match="version -1"):
         recorder.insert_events(events("ann", [-1]))
     with pytest.raises(DataError, match=r"max\.message\.bytes"):
@@ -163,7 +163,7 @@ class Copier(ProcessApplication[UUID]):
         processing_event.collect_events(Aggregate())
 
 
-def test_a_system_goes_on_where_it_stopped(cluster: CuteCluster) -> None:
+def test_system_resumes_where_it_stopped(cluster: CuteCluster) -> None:
     for count in (1, 2):
         runner = SingleThreadedRunner(System([[Application, Copier]]))
         runner.start()
@@ -220,7 +220,9 @@ def test_variables_choose_the_streams_and_whether_they_are_created(cluster: Cute
     assert names == ["staging.application-events"]
 
 
-def test_a_wrong_set_up_says_what_to_set(factory: Factory, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_configuration_error_names_the_setting_to_fix(
+    factory: Factory, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with pytest.raises(InfrastructureFactoryError, match="BANK_PERSISTENCE_MODULE"):
         factory.tracking_recorder(SQLiteTrackingRecorder)
     monkeypatch.delenv("CUTE_SERVER")
@@ -228,14 +230,14 @@ def test_a_wrong_set_up_says_what_to_set(factory: Factory, monkeypatch: pytest.M
         Application()
 
 
-def test_an_error_of_the_client_is_the_cause_of_the_librarys() -> None:
+def test_library_error_has_the_client_error_as_its_cause() -> None:
     with Client(f"127.0.0.1:{free_ports(1)[0]}", timeout=0.1) as client:
         with pytest.raises(OperationalError) as raised:
             CuteApplicationRecorder(client, "bank-events")
         assert isinstance(raised.value.__cause__, ClusterUnreachable)
 
 
-async def test_tokens_keep_their_rights_over_tls(tmp_path: Path) -> None:
+async def test_token_permissions_apply_over_tls(tmp_path: Path) -> None:
     root = "a-root-token-for-this-test-only-0123456789"
     async with process_cluster(tmp_path, speaks_tls=True, root_token=root) as nodes:
         variables = nodes.variables | {
@@ -259,7 +261,7 @@ async def test_tokens_keep_their_rights_over_tls(tmp_path: Path) -> None:
 
 
 @pytest.mark.beyond_sample  # the guide's test kills a leader in every run
-def test_competing_writers_lose_and_double_nothing_when_the_leader_dies(
+def test_competing_writers_lose_and_duplicate_nothing_on_leader_failure(
     cluster: CuteCluster,
 ) -> None:
     last = extent(120, 1200)

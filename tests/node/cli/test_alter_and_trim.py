@@ -36,6 +36,6 @@ async def test_a_stream_is_altered_and_trimmed(url: str) -> None:
         assert "Traceback" not in refused.stderr
 
 
-async def test_what_is_missing_or_wrong_is_wrong_usage() -> None:
+async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
     for arguments in (("trim", "s"), ("trim", "s", "--before", "-1"), ("alter", "s")):
         assert (await cute_here("stream", *arguments)).code == 2

@@ -33,7 +33,7 @@ async def test_each_node_gets_a_certificate_and_a_key_of_one_ca(tmp_path) -> Non
         assert stat.S_IMODE(key.stat().st_mode) == 0o600
 
 
-async def test_a_second_run_keeps_what_there_is_unless_told_to_renew(tmp_path) -> None:
+async def test_second_run_keeps_existing_files_unless_renewing(tmp_path) -> None:
     await cute_here("certs", "init", str(tmp_path), *NODES)
     before = contents(tmp_path)
     added = await cute_here("certs", "init", str(tmp_path), *NODES, "--node", "n3=10.0.0.3")
@@ -49,7 +49,7 @@ async def test_a_second_run_keeps_what_there_is_unless_told_to_renew(tmp_path) -
 
 
 @as_root
-async def test_who_could_read_a_certificate_can_read_the_next_one(tmp_path) -> None:
+async def test_renewed_certificate_keeps_its_read_permissions(tmp_path) -> None:
     folder = give_away(tmp_path)
     await cute_here("certs", "init", str(folder), *NODES)
     assert of_others(folder) == ["ca-key.pem"]
@@ -62,7 +62,7 @@ async def test_who_could_read_a_certificate_can_read_the_next_one(tmp_path) -> N
 
 
 @as_root
-def test_no_other_group_can_read_a_key(tmp_path, monkeypatch) -> None:
+def test_renewed_key_is_unreadable_by_other_groups(tmp_path, monkeypatch) -> None:
     """Who renews it may not give files to the group that could read the old one."""
     key = tmp_path / "n1-key.pem"
     key.write_text("old")
@@ -88,7 +88,7 @@ async def test_wrong_names_and_a_lost_key_are_refused(tmp_path) -> None:
     assert "ca-key.pem" in done.stderr
 
 
-async def test_a_check_before_the_start_looks_at_them(tmp_path) -> None:
+async def test_node_check_validates_certificates(tmp_path) -> None:
     certified(tmp_path / "certs", "n1", "n2", days=20)
     http, raft = free_ports(2)
     own = {"id": "n1", "data": tmp_path / "n1", "cluster": f"n1=127.0.0.1:{raft}"}

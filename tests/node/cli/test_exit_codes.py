@@ -22,61 +22,61 @@ from support.scripted_node import Plays, ScriptedNode
         ("up", "--nodes", "0"),
     ],
 )
-async def test_wrong_usage_is_2(arguments: tuple[str, ...]) -> None:
+async def test_usage_error_exits_2(arguments: tuple[str, ...]) -> None:
     done = await cute(*arguments)
     assert done.code == 2
     assert "Traceback" not in done.stderr
 
 
-async def test_a_refusal_is_1(node: ScriptedNode) -> None:
+async def test_refusal_exits_1(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(404, "unknown_stream")]
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\n")
     assert done.code == 1
     assert "it is unknown_stream" in done.stderr
 
 
-async def test_who_has_to_say_who_they_are_hear_how(node: ScriptedNode) -> None:
+async def test_unauthenticated_error_explains_how_to_pass_a_token(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(401, "unauthenticated")]
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\n")
     assert done.code == 1
     assert "--token-file FILE or CUTE_TOKEN" in done.stderr
 
 
-async def test_an_unknown_outcome_is_3(node: ScriptedNode) -> None:
+async def test_unknown_outcome_exits_3(node: ScriptedNode) -> None:
     node.plays = [Plays.hang_up(carry_out=False), Plays.refuse(409, "producer_expired")]
     done = await cute("produce", "s", "--server", node.url, stdin=b"a\n")
     assert done.code == 3
     assert "0 records acknowledged; 0 refused, 1 with unknown outcome" in done.stderr
 
 
-async def test_a_doctor_that_finds_no_leader_is_2_and_says_what_to_read(node: ScriptedNode) -> None:
+async def test_doctor_without_a_leader_exits_2_and_points_to_the_docs(node: ScriptedNode) -> None:
     done = await cute("doctor", "--server", node.url)
     assert done.code == 2
     assert f"see {node.url}/docs/runbooks/".encode() in done.stdout
 
 
-async def test_no_node_is_4() -> None:
+async def test_unreachable_cluster_exits_4() -> None:
     done = await cute("cluster", "status", "--server", "http://127.0.0.1:9")
     assert done.code == 4
     assert done.stderr.startswith("cute: no node responded")
 
 
-async def test_the_variable_names_the_cluster_too(node: ScriptedNode) -> None:
+async def test_environment_variable_selects_the_cluster(node: ScriptedNode) -> None:
     done = await cute("cluster", "status", CUTE_SERVER=node.url)
     assert (done.code, done.stderr) == (0, "")
 
 
-async def test_an_empty_variable_says_nothing(node: ScriptedNode) -> None:
+async def test_empty_environment_variable_is_ignored(node: ScriptedNode) -> None:
     done = await cute("cluster", "status", "--server", node.url, CUTE_CA="", CUTE_TOKEN="")
     assert (done.code, done.stderr) == (0, "")
 
 
-async def test_the_option_of_the_group_names_the_cluster_too(node: ScriptedNode) -> None:
+async def test_top_level_server_option_selects_the_cluster(node: ScriptedNode) -> None:
     done = await cute("--server", node.url, "cluster", "status")
     assert (done.code, done.stderr) == (0, "")
 
 
-async def test_an_interrupted_command_is_130_and_quiet(node: ScriptedNode) -> None:
+async def test_interrupted_command_exits_130_quietly(node: ScriptedNode) -> None:
     process = await start_cute("produce", "s", "--server", node.url)
     assert process.stdin is not None
     process.stdin.write(b"a\n")
@@ -88,7 +88,7 @@ async def test_an_interrupted_command_is_130_and_quiet(node: ScriptedNode) -> No
     assert node.values == [b"a"]
 
 
-async def test_an_interrupted_tail_is_0(node: ScriptedNode) -> None:
+async def test_interrupted_tail_exits_0(node: ScriptedNode) -> None:
     node.values = [b"a"]
     process = await start_cute("tail", "s", "--server", node.url)
     assert process.stdout is not None
@@ -100,7 +100,7 @@ async def test_an_interrupted_tail_is_0(node: ScriptedNode) -> None:
 
 
 @pytest.mark.parametrize("command", ["ls", "read s", "read s --json", "status"])
-async def test_a_pipe_that_nobody_reads_is_no_failure(command: str, node: ScriptedNode) -> None:
+async def test_closed_output_pipe_is_not_a_failure(command: str, node: ScriptedNode) -> None:
     node.values = [b"x" * 1000] * 2000
     unread, stdout = os.pipe()
     os.close(unread)
@@ -113,7 +113,7 @@ async def test_a_pipe_that_nobody_reads_is_no_failure(command: str, node: Script
     assert (process.returncode, stderr) == (0, b"")
 
 
-async def test_a_reader_that_has_enough_is_no_failure(node: ScriptedNode) -> None:
+async def test_reader_that_exits_early_is_not_a_failure(node: ScriptedNode) -> None:
     node.values = [b"x" * 1000] * 2000
     process = await start_cute("read", "s", "--server", node.url)
     assert process.stdout is not None

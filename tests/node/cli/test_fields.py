@@ -47,12 +47,12 @@ def test_fields_become_key_and_time(
         (b'{"id": "\xff", "at": "now"}', "line 3"),
     ],
 )
-def test_a_line_without_them_is_refused(line: bytes, reason: str) -> None:
+def test_line_without_the_key_or_time_field_is_refused(line: bytes, reason: str) -> None:
     with pytest.raises(click.ClickException, match=reason):
         Fields("id", "at", is_rows=False).record_of(line, 3)
 
 
-async def test_the_hint_of_import_leads_to_key_and_time(url: str) -> None:
+async def test_import_hint_suggests_key_and_time_fields(url: str) -> None:
     saved = b"id;at\r\nc7;2026-01-31 13:00\r\n;\r\n"
     async with AsyncClient(url) as log:
         await log.create_stream("s")

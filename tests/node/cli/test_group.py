@@ -33,7 +33,7 @@ async def test_offsets_are_set_shown_and_removed(url: str) -> None:
     assert (await cute_here("group", "info", "g", *server)).code == 1
 
 
-async def test_groups_that_nobody_needs_are_removed_together(url: str) -> None:
+async def test_unused_groups_are_removed_together(url: str) -> None:
     async with AsyncClient([url]) as log:
         server = ("--server", url)
         await log.create_stream("s")
@@ -52,7 +52,7 @@ async def test_groups_that_nobody_needs_are_removed_together(url: str) -> None:
         assert (await cute_here("group", "rm", "g", "--idle", "soon", *server)).code == 2
 
 
-async def test_groups_that_somebody_else_removes_are_no_error(url: str, monkeypatch) -> None:
+async def test_concurrently_removed_groups_are_not_an_error(url: str, monkeypatch) -> None:
     listed = GroupCalls.groups
 
     async def groups(client: GroupCalls) -> list[GroupInfo]:
@@ -69,7 +69,7 @@ async def test_groups_that_somebody_else_removes_are_no_error(url: str, monkeypa
         assert (done.code, done.stdout) == (0, b"1 groups deleted\n"), done.stderr
 
 
-async def test_what_workers_have_under_way_is_shown(url: str) -> None:
+async def test_in_flight_jobs_are_shown(url: str) -> None:
     async with AsyncClient([url]) as log:
         server = ("--server", url)
         await log.create_stream("s")
@@ -105,6 +105,6 @@ async def test_dead_letters_are_sent_again(url: str) -> None:
         )
 
 
-async def test_what_is_missing_or_wrong_is_wrong_usage() -> None:
+async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
     for arguments in (("commit", "g", "s"), ("commit", "g", "s", "soon"), ("info",)):
         assert (await cute_here("group", *arguments)).code == 2

@@ -53,7 +53,7 @@ def test_help_lists_every_command_without_loading_aiohttp_or_rich() -> None:
         assert f"  {name} " in done.stdout
 
 
-def test_a_node_loads_only_what_it_serves_with() -> None:
+def test_node_imports_only_the_modules_it_needs() -> None:
     """Three nodes that start together share the time this takes."""
     script = (
         "import gc, os, sys; from cute_logger.node.cli import node_command\n"
@@ -73,7 +73,7 @@ def test_a_node_loads_only_what_it_serves_with() -> None:
     assert (done.stdout, done.stderr) == ("[] True True\n", "")
 
 
-def test_up_leaves_the_processors_to_its_nodes() -> None:
+def test_up_imports_no_heavy_libraries() -> None:
     script = (
         "import sys, cute_logger.node.cli.up_command;"
         "print(sorted({'aiohttp', 'rich', 'msgpack', 'msgspec'} & set(sys.modules)))"
@@ -84,7 +84,7 @@ def test_up_leaves_the_processors_to_its_nodes() -> None:
     assert (done.stdout, done.stderr) == ("[]\n", "")
 
 
-async def test_a_command_loads_only_what_it_asks_with(node: ScriptedNode) -> None:
+async def test_client_command_imports_only_the_modules_it_needs(node: ScriptedNode) -> None:
     """Its own imports are most of what a small command costs."""
     script = (
         "import sys; from cute_logger.node.cli.main import run\n"
@@ -99,7 +99,7 @@ async def test_a_command_loads_only_what_it_asks_with(node: ScriptedNode) -> Non
     assert (done.stdout.splitlines()[-1], done.stderr) == ("[]", "")
 
 
-def test_commands_that_are_not_built_are_not_listed() -> None:
+def test_unimplemented_commands_are_not_listed() -> None:
     built = {"cluster", "get", "group", "index", "log", "node", "produce", "read", "search", "sim"}
     built |= {"backup", "bench", "certs", "doctor", "export", "import", "recover", "stream"}
     built |= {"drill", "support-bundle", "tail", "token", "up"}

@@ -37,7 +37,7 @@ async def test_records_are_found_by_value_and_key(url: str) -> None:
     assert (await cute_here("search", "s", "n", "--eq", "3", *server)).code == 1
 
 
-async def test_a_text_is_literal(url: str) -> None:
+async def test_text_search_is_literal(url: str) -> None:
     server = ("--server", url)
     names = ["ann", '"ann"', ' "ann"', "1e999", "ü\\"]
     lines = [f"{name}:{json.dumps({'n': name})}".encode() for name in names]
@@ -88,7 +88,7 @@ async def test_records_are_found_by_query_and_time(url: str) -> None:
     assert (await cute_here("search", "s", "nope=1", *server)).code == 1
 
 
-async def test_what_is_missing_or_wrong_is_wrong_usage() -> None:
+async def test_missing_or_invalid_arguments_are_usage_errors() -> None:
     for arguments in (
         ("search", "s", "n"),
         ("search", "s"),

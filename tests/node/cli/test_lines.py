@@ -45,7 +45,7 @@ async def test_lines_across_chunks_stay_whole(tmp_path: Path) -> None:
     assert await all_lines(file) == wanted
 
 
-async def test_a_line_comes_while_the_pipe_is_still_open() -> None:
+async def test_line_is_yielded_while_the_pipe_is_still_open() -> None:
     reader, writer = os.pipe()
     os.write(writer, b"first\nsec")
     stream = lines_of(reader)
@@ -58,7 +58,7 @@ async def test_a_line_comes_while_the_pipe_is_still_open() -> None:
     os.close(reader)
 
 
-async def test_a_line_without_end_is_refused(tmp_path: Path) -> None:
+async def test_unbounded_line_is_refused(tmp_path: Path) -> None:
     file = tmp_path / "input"
     file.write_bytes(b"a\n" + bytes(lines.LINE_BYTES_MAX + lines.CHUNK_BYTES))
     with pytest.raises(click.ClickException, match="line 2"):

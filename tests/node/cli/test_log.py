@@ -26,7 +26,7 @@ def dumped(capsys: pytest.CaptureFixture[str], *words: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("name", sorted(path.stem for path in COMMITTED.glob("v*.json")))
-def test_the_folders_of_every_version_are_sound(
+def test_data_folders_of_every_version_verify(
     name: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     before = contents(COMMITTED / name)
@@ -68,7 +68,7 @@ def test_a_folder_in_use_is_refused(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert cute("verify", str(folder)) == 0
 
 
-def test_what_is_no_data_folder_is_refused_and_left_alone(
+def test_non_data_folder_is_refused_and_left_unchanged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (tmp_path / "empty").mkdir()
@@ -100,7 +100,7 @@ def test_a_dump_shows_every_entry_batch_and_section(capsys: pytest.CaptureFixtur
     assert [row["kind"] for row in rows if "reason" in row] == ["remark", "remark"]
 
 
-def test_what_is_dumped_can_be_chosen(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dump_can_be_filtered(capsys: pytest.CaptureFixture[str]) -> None:
     clean = str(COMMITTED / "v1-clean")
     entries = dumped(capsys, clean, "--wal", "--from", "10", "--to", "13")
     assert [row["index"] for row in entries] == [10, 11, 12]
@@ -114,14 +114,14 @@ def test_what_is_dumped_can_be_chosen(capsys: pytest.CaptureFixture[str]) -> Non
     assert sections[0]["applied_index"] == facts_of("v1-clean")["applied_index"]
 
 
-def test_a_choice_that_means_nothing_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_dump_filter_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     clean = str(COMMITTED / "v1-clean")
     assert cute("dump", clean, "--from", "10") == 2
     assert cute("dump", clean, "--stream", "nobody") == 1
     assert "unknown stream nobody; known streams: orders, empty" in capsys.readouterr().err
 
 
-def test_without_json_a_row_is_a_line(capsys: pytest.CaptureFixture[str]) -> None:
+def test_dump_without_json_prints_one_line_per_row(capsys: pytest.CaptureFixture[str]) -> None:
     assert cute("dump", str(COMMITTED / "v1-clean"), "--wal", "--from", "1", "--to", "2") == 0
     place = f"wal/{1:020d}.wal\t104\tentry\t"
     assert capsys.readouterr().out == f'{place}index=1 term=1 size=48 commands=["no-op"]\n'

@@ -32,7 +32,7 @@ from support.scripted_node import Plays, ScriptedNode
         ("help status", "cluster status --help"),
     ],
 )
-def test_other_names_mean_a_command(typed: str, meant: str) -> None:
+def test_aliases_resolve_to_commands(typed: str, meant: str) -> None:
     def resolved(text: str) -> tuple[click.Command | None, list[str]]:
         _, command, rest = cute.resolve_command(click.Context(cute), text.split())
         return command, rest
@@ -40,20 +40,20 @@ def test_other_names_mean_a_command(typed: str, meant: str) -> None:
     assert resolved(typed) == resolved(meant)
 
 
-def test_what_is_no_command_names_the_nearest() -> None:
+def test_unknown_command_suggests_the_closest_one() -> None:
     with pytest.raises(click.UsageError) as refusal:
         cute.resolve_command(click.Context(cute), ["strem"])
     assert "'stream'" in refusal.value.format_message()
 
 
 @pytest.mark.parametrize(("verb", "group"), GROUPS_OF_VERBS.items())
-def test_a_subcommand_alone_names_its_group(verb: str, group: str) -> None:
+def test_bare_subcommand_suggests_its_group(verb: str, group: str) -> None:
     with pytest.raises(click.UsageError, match=f"Did you mean '{group} {verb}'"):
         cute.resolve_command(click.Context(cute), [verb])
     assert verb in cute.get_command(click.Context(cute), group).commands
 
 
-async def test_flags_of_other_tools_are_taken(node: ScriptedNode) -> None:
+async def test_flags_of_other_tools_are_accepted(node: ScriptedNode) -> None:
     await cute_here("produce", "s", "--server", node.url, stdin=b"a\n")
     read = ("read", "s", "--server", node.url)
     assert (await cute_here(*read, "-n", "1")).stdout == b"a\n"
@@ -61,13 +61,13 @@ async def test_flags_of_other_tools_are_taken(node: ScriptedNode) -> None:
     assert (lacking.code, "minus, as in -10m" in lacking.stderr) == (2, True)
 
 
-async def test_a_missing_stream_is_told_with_the_command_that_makes_it(node: ScriptedNode) -> None:
+async def test_missing_stream_error_suggests_the_create_command(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(404, "unknown_stream", stream="copy")]
     done = await cute_here("import", "copy", "--server", node.url, stdin=b'{"value": "a"}\n')
     assert (done.code, "cute stream create copy" in done.stderr) == (1, True)
 
 
-async def test_backups_in_a_folder_that_is_missing_are_no_empty_list(tmp_path: Path) -> None:
+async def test_missing_backup_folder_is_not_an_empty_list(tmp_path: Path) -> None:
     assert (await cute_here("backup", "ls", str(tmp_path))).code == 0
     missing = await cute_here("backup", "ls", str(tmp_path / "nowhere"))
     assert (missing.code, "no such folder" in missing.stderr) == (1, True)
@@ -79,7 +79,7 @@ async def test_a_shell_completes_streams(node: ScriptedNode) -> None:
         assert (await cute_command(COMP_WORDS=typed, **variables)).stdout == found
 
 
-def test_words_that_name_no_file_are_a_record(
+def test_arguments_that_are_not_files_become_a_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -53,7 +53,9 @@ NOON = 1_769_860_800_000
         ("not UTF-8", '{"value": "Müller"}\n'.encode("cp1252"), Record("Müller".encode())),
     ],
 )
-def test_the_command_makes_records(name: str, saved: bytes, record: Record) -> None:
+def test_suggested_command_converts_input_to_records(
+    name: str, saved: bytes, record: Record
+) -> None:
     line = saved.removeprefix(b"\xef\xbb\xbf").splitlines()[0]
     form = form_of(line, is_first=True)
     assert form is not None
@@ -74,7 +76,7 @@ def test_the_command_makes_records(name: str, saved: bytes, record: Record) -> N
     "text",
     [b'[{"order": 1}]', b'[\n{"order": 1},', b'{\n"order": 1}', '{"order": "ü"}'.encode("cp1252")],
 )
-def test_values_that_are_no_records_are_for_produce(text: bytes) -> None:
+def test_non_record_values_suggest_produce(text: bytes) -> None:
     form = form_of(text.splitlines()[0], is_first=True, text=text)
     assert form is not None
     assert (form.command, form.is_rows) == ("produce", True)
@@ -95,7 +97,7 @@ def test_a_time_in_seconds_is_imported_only_from_an_export() -> None:
 
 
 @pytest.mark.parametrize("line", [b"two apples", b"7", b"true", b'{"user": 5}', b"id,name,amount"])
-def test_other_lines_are_for_produce(line: bytes) -> None:
+def test_other_lines_suggest_produce(line: bytes) -> None:
     form = form_of(line, is_first=True)
     assert form is not None
     assert form.command == "produce"
@@ -104,7 +106,7 @@ def test_other_lines_are_for_produce(line: bytes) -> None:
 @pytest.mark.parametrize(
     "line", [b'{"value": "a", "kye": "k"}', b'{"value": "a",}', b'{"key": "k"}']
 )
-def test_a_record_with_a_mistake_is_no_other_form(line: bytes) -> None:
+def test_invalid_record_is_not_detected_as_another_format(line: bytes) -> None:
     assert form_of(line, is_first=True) is None
 
 
@@ -120,6 +122,6 @@ def test_a_record_with_a_mistake_is_no_other_form(line: bytes) -> None:
         (b"[" * 100_000, "invalid UTF-8 or invalid JSON"),
     ],
 )
-def test_a_mistake_is_named(line: bytes, reason: str) -> None:
+def test_invalid_record_error_gives_the_reason(line: bytes, reason: str) -> None:
     with pytest.raises(ValueError, match=reason):
         record_in(line)

@@ -28,7 +28,7 @@ async def written(url: str) -> list[int]:
         ]
 
 
-async def test_read_and_export_take_the_streams_in_the_order_of_their_commits(url: str) -> None:
+async def test_pattern_read_and_export_use_commit_order(url: str) -> None:
     indexes = await written(url)
 
     async def printed(*words: str) -> str:
@@ -86,7 +86,9 @@ async def with_times_out_of_order(url: str) -> None:
         await log.produce("o-a", "older", timestamp="2024-01-01T12:00:00Z")
 
 
-async def test_a_time_chooses_records_by_theirs_wherever_they_are(url: str, monkeypatch) -> None:
+async def test_time_range_filters_by_record_time_regardless_of_position(
+    url: str, monkeypatch
+) -> None:
     await with_times_out_of_order(url)
     for words, wanted in {
         "read --to yesterday": "january march older",
@@ -103,7 +105,7 @@ async def test_a_time_chooses_records_by_theirs_wherever_they_are(url: str, monk
     assert done.stderr.count("still searching") == 1
 
 
-async def test_a_tail_from_a_time_leaves_out_only_what_was_there_and_is_older(url: str) -> None:
+async def test_tail_from_a_time_skips_only_existing_older_records(url: str) -> None:
     await with_times_out_of_order(url)
     tail = await start_cute("tail", "o-*", "--from", "-10m", "--server", url)
     assert tail.stdout is not None
@@ -117,7 +119,7 @@ async def test_a_tail_from_a_time_leaves_out_only_what_was_there_and_is_older(ur
         await tail.communicate()
 
 
-async def test_each_name_or_pattern_without_a_stream_is_told(url: str) -> None:
+async def test_each_unmatched_name_or_pattern_is_reported(url: str) -> None:
     await written(url)
     for words in (["read"], ["export"], ["tail", "-n", "9"]):
         process = await start_cute(*words, "o-a,oo-b,x*", "--server", url)
@@ -127,7 +129,7 @@ async def test_each_name_or_pattern_without_a_stream_is_told(url: str) -> None:
         assert told == ["cute: no stream matches oo-b", "cute: no stream matches x*"]
 
 
-async def test_a_command_for_one_stream_says_what_takes_a_pattern(url: str) -> None:
+async def test_single_stream_command_names_the_commands_that_accept_patterns(url: str) -> None:
     for words, hint in {
         "get o-* c7": "cute read 'o-*' --key c7",
         "search o-a,o-b by-key --eq c7": "cute read o-a,o-b --key KEY",
@@ -146,7 +148,7 @@ async def test_streams_are_listed_by_a_pattern(url: str) -> None:
         assert [each["name"] for each in json.loads(done.stdout)["streams"]] == names
 
 
-async def test_a_commit_in_the_order_tells_the_lag_that_the_group_has(url: str) -> None:
+async def test_global_order_commit_reports_the_group_lag(url: str) -> None:
     await written(url)
     async with AsyncClient([url]) as log:
         await log.produce("other", "moves the order on")
@@ -158,7 +160,7 @@ async def test_a_commit_in_the_order_tells_the_lag_that_the_group_has(url: str) 
         assert receipt.commits[0].lag == 1
 
 
-async def test_a_read_goes_on_behind_a_gap_if_it_is_told_to(url: str) -> None:
+async def test_read_continues_after_a_gap_on_request(url: str) -> None:
     first, *_ = await written(url)
     async with AsyncClient([url]) as log:
         await log.trim("o-b", 2)
@@ -170,7 +172,7 @@ async def test_a_read_goes_on_behind_a_gap_if_it_is_told_to(url: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["o-*", "o-a"])
-async def test_an_export_goes_on_when_a_trim_overtakes_it(url: str, monkeypatch, name) -> None:
+async def test_export_continues_when_a_trim_overtakes_it(url: str, monkeypatch, name) -> None:
     with Client([url]) as log:
         log.create_stream("o-a")
         for number in range(4):

@@ -39,7 +39,7 @@ def test_an_integer_is_an_offset_and_a_date_a_time(text: str, wanted: Position, 
     assert PositionType().convert(text, None, None) == wanted
 
 
-def test_the_moment_is_told_where_the_zone_is_not(utc, capsys) -> None:
+def test_time_without_a_zone_is_echoed_with_its_zone(utc, capsys) -> None:
     for text in ("2026-01-31 12:00", "1769860800000"):
         PositionType().convert(text, None, None)
         assert "2026-01-31 12:00:00+00:00" in capsys.readouterr().err
@@ -51,18 +51,18 @@ def test_the_moment_is_told_where_the_zone_is_not(utc, capsys) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "soon", "1.5", "0x10", "-6M"])
-def test_anything_else_is_wrong_usage(text: str) -> None:
+def test_invalid_position_is_a_usage_error(text: str) -> None:
     with pytest.raises(click.BadParameter):
         PositionType().convert(text, None, None)
 
 
 @pytest.mark.parametrize(("text", "seconds"), [("90", 90), ("0.5", 0.5), ("1m30s", 90)])
-def test_a_number_is_in_the_flags_unit_unless_it_has_its_own(text, seconds) -> None:
+def test_number_without_a_unit_uses_the_flag_default(text, seconds) -> None:
     assert seconds_type(0.1, 3600).convert(text, None, None) == seconds
 
 
 @pytest.mark.parametrize("text", ["0", "2h", "3M", "inf", "nan", "1,5s", ""])
-def test_what_is_out_of_bounds_or_no_duration_is_wrong_usage(text) -> None:
+def test_invalid_or_out_of_range_duration_is_a_usage_error(text) -> None:
     with pytest.raises(click.BadParameter):
         seconds_type(0.1, 3600).convert(text, None, None)
 

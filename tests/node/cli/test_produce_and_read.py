@@ -16,7 +16,7 @@ from support.command import cute, cute_here, start_cute
 from support.up import running_up
 
 
-async def test_arbitrary_bytes_come_back_as_they_went_in(url: str) -> None:
+async def test_arbitrary_bytes_round_trip(url: str) -> None:
     content = random.Random(1).randbytes(300_000) + b"\n"
     await cute_here("stream", "create", "s", "--server", url)
     produced = await cute("produce", "s", "--json", "--server", url, stdin=content)
@@ -134,7 +134,7 @@ async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None
     assert (await cute_here("stream", "rm", "s", "--server", url)).code == 0
 
 
-async def test_a_leader_killed_while_lines_flow_loses_and_repeats_nothing(tmp_path: Path) -> None:
+async def test_leader_kill_during_produce_loses_and_duplicates_no_lines(tmp_path: Path) -> None:
     async with running_up(tmp_path) as up, AsyncClient(up.urls) as log:
         await log.create_stream("s")
         async with log.producer("s", batch_bytes=2000, linger_ms=1) as producer:

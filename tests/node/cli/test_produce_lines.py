@@ -38,7 +38,7 @@ async def test_the_key_ends_at_the_first_separator(node: ScriptedNode) -> None:
         ("→", "c7→two apples\nc8→a pear".encode()),
     ],
 )
-async def test_a_separator_is_what_people_type_for_it(
+async def test_separator_accepts_common_spellings(
     node: ScriptedNode, separator: str, lines: bytes
 ) -> None:
     await cute_here("produce", "s", "--key-sep", separator, "--server", node.url, stdin=lines)
@@ -46,7 +46,7 @@ async def test_a_separator_is_what_people_type_for_it(
     assert records == [{"key": b"c7", "value": b"two apples"}, {"key": b"c8", "value": b"a pear"}]
 
 
-async def test_lines_without_the_separator_are_told(node: ScriptedNode) -> None:
+async def test_lines_without_the_separator_are_reported(node: ScriptedNode) -> None:
     arguments = ("produce", "s", "--key-sep", r"\t", "--server", node.url)
     done = await cute_here(*arguments, stdin=b"c7\ttwo apples\n\na pear\na fig\n")
     assert node.values == [b"two apples", b"a pear", b"a fig"]
@@ -63,7 +63,7 @@ async def test_lines_without_the_separator_are_told(node: ScriptedNode) -> None:
         (gzip.compress(b"two apples\na pear\n", mtime=0), "gzip"),
     ],
 )
-async def test_text_is_taken_as_it_is_saved_and_that_is_told(
+async def test_text_encoding_is_detected_and_reported(
     node: ScriptedNode, saved: bytes, form: str
 ) -> None:
     told = await cute_here("produce", "s", "--server", node.url, stdin=saved)
@@ -73,7 +73,7 @@ async def test_text_is_taken_as_it_is_saved_and_that_is_told(
     assert b"\n".join(node.values[2:]) == saved.removesuffix(b"\n")
 
 
-async def test_lines_of_csv_are_told_and_rows_leads_to_its_rows(
+async def test_csv_input_suggests_the_rows_flag_which_parses_it(
     node: ScriptedNode, tmp_path: Path
 ) -> None:
     file = tmp_path / "customers"
@@ -91,7 +91,7 @@ async def test_lines_of_csv_are_told_and_rows_leads_to_its_rows(
     ]
 
 
-async def test_what_has_to_be_unpacked_first_is_refused_with_the_command(
+async def test_packed_input_is_refused_with_the_unpack_command(
     node: ScriptedNode, tmp_path: Path
 ) -> None:
     file = tmp_path / "my lines.bz2"
@@ -101,7 +101,7 @@ async def test_what_has_to_be_unpacked_first_is_refused_with_the_command(
     assert f"bzcat < '{file}' | cute produce s --server {node.url}" in done.stderr
 
 
-async def test_a_file_is_read_as_well(node: ScriptedNode, tmp_path: Path) -> None:
+async def test_produce_reads_a_file(node: ScriptedNode, tmp_path: Path) -> None:
     (tmp_path / "lines").write_bytes(b"a\nb\n")
     done = await cute_here("produce", "s", str(tmp_path / "lines"), "--json", "--server", node.url)
     assert json.loads(done.stdout) == {
@@ -121,13 +121,13 @@ async def test_batches_are_compressed_on_the_way(node: ScriptedNode) -> None:
     assert node.values == lines.splitlines() * 2
 
 
-async def test_a_batch_has_at_most_that_many_records(node: ScriptedNode) -> None:
+async def test_batch_record_count_is_limited(node: ScriptedNode) -> None:
     await cute_here("produce", "s", "--batch", "2", "--server", node.url, stdin=b"1\n2\n3\n4\n5\n")
     assert {len(body["records"]) for body in node.appends} <= {1, 2}
     assert node.values == [b"1", b"2", b"3", b"4", b"5"]
 
 
-async def test_a_condition_makes_one_batch_of_all(node: ScriptedNode) -> None:
+async def test_condition_sends_all_lines_in_one_batch(node: ScriptedNode) -> None:
     lines = b"".join(b"%d\n" % i for i in range(3000))
     done = await cute_here("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
     again = await cute_here("produce", "s", "--if-offset", "0", "--server", node.url, stdin=lines)
@@ -146,12 +146,12 @@ async def test_an_idempotency_key_appends_once(node: ScriptedNode) -> None:
     assert node.values == [b"a", b"b"]
 
 
-async def test_no_lines_are_no_records(node: ScriptedNode) -> None:
+async def test_empty_input_produces_no_records(node: ScriptedNode) -> None:
     done = await cute("produce", "s", "--server", node.url)
     assert (done.code, done.stdout) == (0, b"count=0 first_offset=- last_offset=-\n")
 
 
-async def test_a_failure_tells_what_is_certainly_in(node: ScriptedNode) -> None:
+async def test_failure_reports_what_was_definitely_written(node: ScriptedNode) -> None:
     node.plays = [None, Plays.refuse(413, "record_too_large")]
     done = await cute("produce", "s", "--batch", "1", "--server", node.url, stdin=b"a\nb\n")
     assert done.code == 1

@@ -20,7 +20,7 @@ def page(*offsets: int) -> Page:
 
 
 @pytest.mark.parametrize("partition", [None, "s"])
-async def test_the_newest_matches_lie_behind_pages_without_any(partition: str | None) -> None:
+async def test_newest_matches_are_found_past_pages_without_matches(partition: str | None) -> None:
     async def read(*_args: Any, **_options: Any) -> AsyncGenerator[Page, None]:
         for each in (page(), page(), page(40), page(), page(9, 7)):
             yield each
@@ -35,7 +35,7 @@ async def test_the_newest_matches_lie_behind_pages_without_any(partition: str | 
     ("start", "record_bytes", "stop"),
     [(0, 1, 100), (0, 8 << 20, 56), (-5, 8 << 20, 56), (50, 8 << 20, 66)],
 )
-async def test_a_search_that_ends_before_the_stream_says_so(
+async def test_incomplete_search_is_reported(
     start: int, record_bytes: int, stop: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     info = SimpleNamespace(log_start_offset=0, high_watermark=100, bytes=100 * record_bytes)

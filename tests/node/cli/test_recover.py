@@ -42,7 +42,7 @@ def test_folders_are_shown_side_by_side(tmp_path: Path, capsys: pytest.CaptureFi
     assert contents(folder) == before
 
 
-def test_force_asks_for_the_clusters_id_and_changes_nothing_without(
+def test_force_changes_nothing_without_the_cluster_id_confirmation(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     folder = copied("v1-clean", tmp_path)
@@ -91,7 +91,7 @@ def test_force_does_not_warn_of_other_members(
 
 
 @as_root
-def test_force_as_root_leaves_a_folder_to_its_owner(tmp_path: Path) -> None:
+def test_force_as_root_preserves_folder_ownership(tmp_path: Path) -> None:
     folder = give_away(copied("v1-torn", tmp_path))
     (folder / "lock").unlink(missing_ok=True)
     with StoppedFolder.open(str(folder)) as opened:
@@ -101,7 +101,7 @@ def test_force_as_root_leaves_a_folder_to_its_owner(tmp_path: Path) -> None:
     assert of_others(folder) == []
 
 
-def test_what_is_no_data_folder_is_refused_and_left_alone(
+def test_non_data_folder_is_refused_and_left_unchanged(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     words = ("--id", "n1", "--cluster", CLUSTER, "--confirm", "c")

@@ -31,17 +31,17 @@ def rows_in(folder: Path, saved: bytes) -> list[str]:
         ("", []),
     ],
 )
-def test_rows_are_lines(tmp_path: Path, saved: str, rows: list[str]) -> None:
+def test_rows_become_json_lines(tmp_path: Path, saved: str, rows: list[str]) -> None:
     assert rows_in(tmp_path, saved.encode()) == rows
 
 
-def test_an_odd_byte_far_down_loses_no_row(tmp_path: Path) -> None:
+def test_late_odd_byte_loses_no_row(tmp_path: Path) -> None:
     saved = b"id;name\n" + b"1;two apples\n" * ROWS + "2;Müller\n".encode("cp1252")
     rows = rows_in(tmp_path, saved)
     assert (len(rows), rows[-1]) == (ROWS + 1, '{"id": "2", "name": "Müller"}')
 
 
-def test_values_are_read_in_pieces(tmp_path: Path) -> None:
+def test_json_values_are_parsed_incrementally(tmp_path: Path) -> None:
     values = [str(number) for number in range(10**17, 10**17 + ROWS)]
     assert rows_in(tmp_path, f"[{', '.join(values)}]".encode()) == values
 
@@ -57,6 +57,8 @@ def test_values_are_read_in_pieces(tmp_path: Path) -> None:
         (b"a,b\n1,\x81\n", "neither UTF-8 nor windows-1252"),
     ],
 )
-def test_a_mistake_ends_it_before_the_first_row(tmp_path: Path, saved: bytes, reason: str) -> None:
+def test_invalid_input_fails_before_the_first_row_is_output(
+    tmp_path: Path, saved: bytes, reason: str
+) -> None:
     with pytest.raises(click.ClickException, match=reason):
         rows_in(tmp_path, saved)

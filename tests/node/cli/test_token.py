@@ -39,7 +39,7 @@ async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
         assert "unknown or revoked token" in refused.stderr
 
 
-async def test_a_cluster_that_checks_no_tokens_is_named(url: str) -> None:
+async def test_cluster_without_token_checks_is_reported(url: str) -> None:
     for variables in {}, {"CUTE_TOKEN": "any"}:
         made = await cute_here(
             "token", "create", "app", "--role", "read", "--server", url, **variables
@@ -49,13 +49,13 @@ async def test_a_cluster_that_checks_no_tokens_is_named(url: str) -> None:
         await cute_here("token", "revoke", "app", "--server", url)
 
 
-async def test_a_token_s_file_is_read_before_anything_is_asked(tmp_path: Path) -> None:
+async def test_token_file_is_read_before_any_request(tmp_path: Path) -> None:
     wrong = await cute_here("stream", "ls", "--token-file", str(tmp_path / "nowhere"))
     assert wrong.code == 2
     assert "nowhere cannot be read" in wrong.stderr
 
 
-async def test_an_end_without_a_unit_is_refused() -> None:
+async def test_expiry_without_a_unit_is_refused() -> None:
     for expires, why in (("30", "no unit"), ("3M", "minutes or months")):
         refused = await cute_here("token", "create", "x", "--role", "read", "--expires", expires)
         assert refused.code == 2

@@ -18,7 +18,7 @@ from support.command import cute, start_cute
 from support.up import running_up
 
 
-async def test_it_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
+async def test_up_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up, aiohttp.ClientSession() as http:
         for url in up.urls:
             async with http.get(f"{url}/readyz") as answer:
@@ -37,7 +37,7 @@ async def test_it_prints_urls_and_one_ready_line_once_every_node_is_ready(tmp_pa
             assert is_folder(node["data"])
 
 
-async def test_a_signal_stops_all_nodes_and_the_data_is_there_again(tmp_path: Path) -> None:
+async def test_signal_stops_all_nodes_and_data_survives_restart(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         async with AsyncClient(up.urls) as log:
             await log.create_stream("s")
@@ -53,7 +53,7 @@ async def test_a_signal_stops_all_nodes_and_the_data_is_there_again(tmp_path: Pa
         assert [node["id"] for node in again.ready["nodes"] if is_running(node["pid"])] == []
 
 
-async def test_a_script_interrupts_what_it_began_in_the_background(
+async def test_background_up_stops_on_sigint_from_a_script(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A shell without a terminal has such a command ignore SIGINT."""
@@ -63,7 +63,7 @@ async def test_a_script_interrupts_what_it_began_in_the_background(
         assert await up.stop(signal.SIGINT) == 0
 
 
-async def test_a_killed_node_is_told_and_the_others_go_on(tmp_path: Path) -> None:
+async def test_killed_node_is_reported_and_the_others_keep_running(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         leader = up.node(up.ready["leader"])
         async with AsyncClient(up.urls) as log:
@@ -85,7 +85,7 @@ async def test_a_killed_node_is_told_and_the_others_go_on(tmp_path: Path) -> Non
             await again.communicate()
 
 
-async def test_a_node_that_is_no_member_is_named(tmp_path: Path) -> None:
+async def test_non_member_node_is_reported(tmp_path: Path) -> None:
     """More nodes than the data is of: the cluster serves, and says why it is not ready."""
     async with running_up(tmp_path, nodes=1):
         pass
@@ -99,7 +99,7 @@ async def test_a_node_that_is_no_member_is_named(tmp_path: Path) -> None:
             assert json.loads(await up.process.stdout.readline())["ready"] is True
 
 
-async def test_a_node_that_others_refuse_does_not_get_ready_by_itself(
+async def test_node_refused_by_its_peers_is_detected_as_stuck(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     refusal = {"n1": "refuses this node: n2 belongs to cluster c2"}
@@ -117,7 +117,7 @@ async def test_a_node_that_others_refuse_does_not_get_ready_by_itself(
     assert not (await local_cluster.readiness_of(nodes)).is_stuck
 
 
-async def test_leadership_can_be_handed_over(tmp_path: Path) -> None:
+async def test_leadership_can_be_transferred(tmp_path: Path) -> None:
     async with running_up(tmp_path, nodes=3) as up:
         other = next(n["id"] for n in up.ready["nodes"] if n["id"] != up.ready["leader"])
         done = await cute("cluster", "transfer", other, "--server", up.server)

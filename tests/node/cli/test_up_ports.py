@@ -21,7 +21,7 @@ def test_a_port_in_use_is_named_with_its_option(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-async def test_without_a_wish_ports_in_use_are_avoided(tmp_path: Path) -> None:
+async def test_default_ports_avoid_ports_in_use(tmp_path: Path) -> None:
     """Two clusters with default ports, side by side."""
     ups = [await start_cute("up", "--data", str(tmp_path / name)) for name in ("a", "b")]
     try:

@@ -15,7 +15,7 @@ def counted(durations: list[float]) -> Histogram:
     return histogram
 
 
-def test_percentiles_are_those_of_the_sorted_durations_to_half_a_percent() -> None:
+def test_percentiles_are_accurate_to_half_a_percent() -> None:
     durations = [random.Random(7).lognormvariate(-6, 1.5) for _ in range(5000)]
     histogram = counted(durations)
     ordered = sorted(durations)
@@ -35,7 +35,7 @@ def test_merging_equals_counting_all_in_one() -> None:
     assert merged([left, right]).to_dict() == counted([0.001, 0.002, 0.5]).to_dict()
 
 
-def test_json_and_back_keeps_everything() -> None:
+def test_histogram_round_trips_through_json() -> None:
     histogram = counted([1e-9, 0.003, 75.0])
     shape = json.loads(json.dumps(histogram.to_dict()))
     assert Histogram.from_dict(shape).to_dict() == histogram.to_dict()

@@ -85,7 +85,7 @@ def test_due_times_do_not_drift() -> None:
     assert list(due_times(100.0, 4, 3)) == [100.0, 100.25, 100.5]
 
 
-async def test_a_stall_is_felt_by_every_append_that_was_due_meanwhile() -> None:
+async def test_stall_counts_toward_every_append_due_during_it() -> None:
     """One append takes 0.2 s and 19 others wait behind it: not one slow sample, but twenty."""
     case = Case(Kind.FIXED_RATE, value_bytes=10, rate=100, seconds=0.4, warm_up_s=0)
     share = await play(MemoryLog(stall_s=0.2), case)
@@ -94,7 +94,7 @@ async def test_a_stall_is_felt_by_every_append_that_was_due_meanwhile() -> None:
     assert share.latencies.percentile_s(75) > 0.05
 
 
-async def test_what_is_due_in_the_warm_up_is_appended_but_not_measured() -> None:
+async def test_warm_up_appends_are_not_measured() -> None:
     case = Case(Kind.FIXED_RATE, value_bytes=10, rate=200, seconds=0.1, warm_up_s=0.1)
     share = await play(MemoryLog(), case)
     assert (share.records, share.total) == (20, 40)
@@ -107,7 +107,7 @@ async def test_failures_are_counted_and_do_not_end_the_load() -> None:
     assert (share.records, share.error) == (0, "OSError: no")
 
 
-async def test_a_pipeline_counts_what_is_acknowledged_in_time() -> None:
+async def test_pipeline_counts_appends_acknowledged_in_time() -> None:
     log = MemoryLog()
     case = Case(Kind.PIPELINED, value_bytes=10, seconds=1, warm_up_s=0.05)
     share = await play(log, case)
@@ -115,7 +115,7 @@ async def test_a_pipeline_counts_what_is_acknowledged_in_time() -> None:
     assert share.latencies.percentile_s(50) >= 0.001
 
 
-async def test_a_fill_appends_just_what_was_asked_for() -> None:
+async def test_fill_appends_exactly_the_requested_amount() -> None:
     log = MemoryLog()
     await play(log, Case(Kind.PIPELINED, value_bytes=10), records=25)
     assert len(log.values) == 25
@@ -129,7 +129,7 @@ async def test_a_reader_that_does_not_find_all_records_fails() -> None:
     assert short.error == "ValueError: s: 6 of 7 records read"
 
 
-async def test_a_tail_times_each_record_from_when_it_was_due_until_it_was_read() -> None:
+async def test_tail_latency_runs_from_due_time_to_read() -> None:
     log = MemoryLog(stall_s=0.1)
     case = Case(Kind.TAIL, value_bytes=16, rate=100, seconds=0.3, warm_up_s=0)
     now = time.monotonic()

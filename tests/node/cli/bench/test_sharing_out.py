@@ -22,7 +22,7 @@ def test_producers_and_their_rate_are_spread_over_processes_and_streams() -> Non
     assert all(sorted(job.servers) == SERVERS for job in jobs)
 
 
-def test_no_process_stays_without_work() -> None:
+def test_every_process_gets_work() -> None:
     assert len(assignments_of(replace(FIXED, processes=8), SERVERS, ["s0"])) == 3
 
 
@@ -34,7 +34,7 @@ def test_each_reader_of_a_tail_waits_for_all_that_is_appended_to_its_stream() ->
     assert {job.records for job in reading} == {15}
 
 
-def test_what_is_caught_up_is_filled_in_before() -> None:
+def test_catch_up_case_fills_its_stream_first() -> None:
     case = Case(Kind.CATCH_UP, records=700, readers=2)
     fill = fill_of(case, SERVERS, ["s"])
     assert fill is not None
@@ -43,7 +43,7 @@ def test_what_is_caught_up_is_filled_in_before() -> None:
     assert fill_of(FIXED, SERVERS, ["s"]) is None
 
 
-def test_a_job_survives_the_way_to_its_worker() -> None:
+def test_job_round_trips_to_its_worker() -> None:
     (job, _) = assignments_of(FIXED, SERVERS, ["s0", "s1", "s2"])
     assert Assignment.from_dict(json.loads(json.dumps(job.to_dict()))) == job
 
@@ -53,12 +53,12 @@ def test_a_job_survives_the_way_to_its_worker() -> None:
     [{"value_bytes": 0}, {"producers": 0}, {"seconds": 0}, {"rate": 0}, {"streams": 4}],
     ids=str,
 )
-def test_settings_that_make_no_sense_are_named(wrong: dict[str, int]) -> None:
+def test_invalid_settings_are_named_in_the_error(wrong: dict[str, int]) -> None:
     with pytest.raises(ValueError, match=next(iter(wrong))):
         replace(FIXED, **wrong)
 
 
-def test_shares_add_up_to_rates_cost_and_latencies() -> None:
+def test_worker_results_sum_to_rates_cost_and_latencies() -> None:
     case = Case(Kind.PIPELINED, value_bytes=100, seconds=2)
     shares = [Share(records=600, total=800, cpu_s=0.1), Share(records=400, total=700, cpu_s=0.2)]
     shares[0].latencies.add(0.001)
