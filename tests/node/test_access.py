@@ -167,14 +167,16 @@ async def ask(node: Any, route: str, token: str | None, path: str | None = None)
         return answer.status, await answer.text(errors="replace")
 
 
-def test_every_way_has_its_row() -> None:
+def test_access_table_covers_every_route_and_frame() -> None:
     assert {f"{route.method} {route.path}" for route in (*ROUTES, *PAGES)} == WAYS.keys()
     answers = {"HELLO", "RECEIPT", "PROBLEM", "PAGE"}
     kinds = re.findall(r"^([A-Z]+): Final = \d+$", inspect.getsource(codec), re.MULTILINE)
     assert set(kinds) - {"VERSION"} - answers == FRAMES
 
 
-async def test_every_way_with_every_token(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_every_route_and_frame_is_authorized_for_every_token(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
     async with root(guarded) as log:
         before = await log.stream("orders")
         for route, way in WAYS.items():
@@ -197,7 +199,9 @@ async def test_every_way_with_every_token(guarded: Any, tokens: dict[str, str]) 
             assert status not in (401, 403), (route, body)
 
 
-async def test_what_is_not_there_is_forbidden_alike(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_missing_and_existing_streams_are_forbidden_alike(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
     for token in (tokens["read elsewhere"], tokens["read"]):
         answers = [
             await ask(guarded, "GET /v1/streams/{stream}", token, f"/v1/streams/{name}")
@@ -209,7 +213,7 @@ async def test_what_is_not_there_is_forbidden_alike(guarded: Any, tokens: dict[s
     assert (await ask(guarded, "GET /v1/streams", tokens["read"], "/v1/nothing"))[0] == 404
 
 
-async def test_what_nobody_can_take_back_is_for_admins(
+async def test_creating_an_immutable_stream_requires_admin(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     async with AsyncClient([guarded.config.http_url], token=tokens["write"]) as log:
@@ -218,7 +222,7 @@ async def test_what_nobody_can_take_back_is_for_admins(
         await log.create_stream("ord-for-now")
 
 
-async def test_lists_have_what_one_may_see(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_lists_show_only_what_the_token_may_see(guarded: Any, tokens: dict[str, str]) -> None:
     async with AsyncClient([guarded.config.http_url], token=tokens["read"]) as log:
         assert [each.name for each in await log.streams()] == ["orders"]
         (group,) = await log.groups()
@@ -228,7 +232,7 @@ async def test_lists_have_what_one_may_see(guarded: Any, tokens: dict[str, str])
     assert "others" not in metrics
 
 
-async def test_strangers_hear_nothing_of_how_a_node_is(guarded: Any) -> None:
+async def test_unauthenticated_clients_learn_no_node_status(guarded: Any) -> None:
     assert await ask(guarded, "GET /readyz", None) == (200, '{"status":"ready"}')
     other = {"Cute-Cluster": "another"}
     for path in ("/", "/v1/openapi.json"):
@@ -256,14 +260,14 @@ async def test_strangers_hear_nothing_of_how_a_node_is(guarded: Any) -> None:
         ("read", "_audit", "requires the role admin"),
     ],
 )
-def test_who_may_not_do_it_learns_what_is_missing(role: Any, stream: str, missing: str) -> None:
+def test_forbidden_error_names_the_missing_permission(role: Any, stream: str, missing: str) -> None:
     token = Token("colleague", bytes(32), "read", ("orders",), (), None, None, None)
     with pytest.raises(Problem) as refused:
         Caller("colleague", "read", token).check(role, stream=stream)
     assert refused.value.detail.startswith(f"the token colleague lacks permission: {missing}")
 
 
-async def test_no_part_of_a_transaction_goes_beyond_the_token(
+async def test_every_part_of_a_transaction_is_authorized(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     """One part that is allowed opens no other: neither conditions nor commits."""
@@ -291,7 +295,7 @@ async def test_no_part_of_a_transaction_goes_beyond_the_token(
         assert (await log.stream("orders")).high_watermark == 1
 
 
-async def test_a_lease_is_nothing_to_other_tokens(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_lease_is_inaccessible_to_other_tokens(guarded: Any, tokens: dict[str, str]) -> None:
     """Neither its holder is told, nor can it be ended, renewed or used."""
     async with root(guarded) as log:
         await log.lease("billing", "orders", member="holder")
@@ -303,7 +307,7 @@ async def test_a_lease_is_nothing_to_other_tokens(guarded: Any, tokens: dict[str
             assert "holder" not in body
 
 
-async def test_keys_and_producers_are_shared_but_tell_nothing(
+async def test_shared_idempotency_keys_and_producers_leak_nothing(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     """Who guesses another token's gets into none of its streams, and keeps nothing out of them."""
@@ -331,7 +335,7 @@ async def test_keys_and_producers_are_shared_but_tell_nothing(
     assert again["appends"] == [done["appends"][0] | {"duplicate": True}]
 
 
-async def test_frames_go_by_the_token_of_their_connection(
+async def test_frames_are_authorized_by_the_connection_token(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     follow = msgpack.packb({"stream": "orders", "credit": 1 << 20})
@@ -359,7 +363,7 @@ async def test_frames_go_by_the_token_of_their_connection(
             await end.until_closed()
 
 
-async def test_what_is_open_ends_with_its_token(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_revoking_a_token_ends_its_open_reads(guarded: Any, tokens: dict[str, str]) -> None:
     follow = msgpack.packb({"stream": "orders", "credit": 1 << 20})
     headers = {"Authorization": f"Bearer {tokens['read']}"}
     records = guarded.url(f"{S}/records?offset=1&wait_ms=60000")
@@ -411,7 +415,7 @@ async def test_a_body_that_comes_after_its_token_was_revoked_is_refused(
             assert (await log.stream("orders")).high_watermark == 1
 
 
-async def test_the_clients_show_their_token(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_clients_send_their_token(guarded: Any, tokens: dict[str, str]) -> None:
     url = [guarded.config.http_url]
     async with AsyncClient(url, token=tokens["write"]) as log:
         assert (await log.produce("orders", "b")).first_offset == 1
@@ -428,7 +432,7 @@ async def test_the_clients_show_their_token(guarded: Any, tokens: dict[str, str]
                 await log.produce("orders", "b")
 
 
-async def test_a_bundle_for_who_helps_shows_the_token_and_does_not_have_it(
+async def test_support_bundle_uses_the_token_but_does_not_contain_it(
     guarded: Any, tmp_path: Path
 ) -> None:
     target, log = tmp_path / "bundle.tar.gz", tmp_path / "n1.log"
@@ -443,7 +447,7 @@ async def test_a_bundle_for_who_helps_shows_the_token_and_does_not_have_it(
     assert ROOT.encode() not in everything
 
 
-async def test_one_pattern_is_not_its_letters(guarded: Any) -> None:
+async def test_single_pattern_is_not_split_into_characters(guarded: Any) -> None:
     """The last letter of `orders*` alone would open every stream and group."""
     async with root(guarded) as log:
         await log.create_token("one", "write", streams="orders*", groups="billing*")
@@ -451,7 +455,7 @@ async def test_one_pattern_is_not_its_letters(guarded: Any) -> None:
         assert (one.streams, one.groups) == (["orders*"], ["billing*"])
 
 
-async def test_a_quota_is_paid_for_by_waiting(guarded: Any) -> None:
+async def test_exceeding_a_quota_delays_requests(guarded: Any) -> None:
     async with root(guarded) as log:
         token = await log.create_token("few", "read", requests_per_s=2)
         heavy = await log.create_token("heavy", "write", bytes_per_s=1_000)
@@ -468,7 +472,7 @@ async def test_a_quota_is_paid_for_by_waiting(guarded: Any) -> None:
     assert [status for status, _ in pages] == [200, 429]
 
 
-async def test_the_leader_judges_by_itself(cluster: Any) -> None:
+async def test_leader_authorizes_forwarded_requests_itself(cluster: Any) -> None:
     """Whoever passes a request on says nothing about who asks."""
     leader, follower, _ = cluster
     leader.context.access = Access([ROOT], leader.context.live_replica)
@@ -480,7 +484,7 @@ async def test_the_leader_judges_by_itself(cluster: Any) -> None:
     assert (await follower.http.put(path, headers=headers)).status == 201
 
 
-async def test_a_token_is_good_on_every_node_at_once(cluster: Any) -> None:
+async def test_new_token_is_valid_on_every_node_immediately(cluster: Any) -> None:
     for node in cluster:
         node.context.access = Access([ROOT], node.context.live_replica)
     for number, node in enumerate(cluster):

@@ -24,7 +24,9 @@ def urls_of(nodes: list[Any], down: Any = None) -> dict[str, str]:
     }
 
 
-async def test_a_rolling_restart_and_an_import(cluster: list[Any], tmp_path: Path) -> None:
+async def test_rolling_restart_and_import_raise_no_alert(
+    cluster: list[Any], tmp_path: Path
+) -> None:
     """Machines take four minutes each to boot."""
     phases = []
     for node in cluster:
@@ -61,7 +63,7 @@ async def import_for_an_hour(cluster: list[Any]) -> list[Phase]:
     return [Phase(60, after, slopes), Phase(240, after | done, consuming)]
 
 
-async def test_growth_to_five_nodes_and_back(
+async def test_growing_to_five_nodes_and_back_raises_no_alert(
     cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
 ) -> None:
     """A new node leads, whether Prometheus knows it or not; later both are removed and stopped."""
@@ -99,13 +101,15 @@ def known(figures: Scrape) -> Scrape:
     }
 
 
-async def test_a_node_that_only_other_nodes_reach(cluster: list[Any], tmp_path: Path) -> None:
+async def test_node_reachable_only_by_peers_raises_an_alert(
+    cluster: list[Any], tmp_path: Path
+) -> None:
     before = await scrape_all(urls_of(cluster))
     after = await scrape_all(urls_of(cluster, down=cluster[0]))
     check_raised(tmp_path, {"CuteClientsCutOff"}, before, after)
 
 
-def test_a_disk_that_fills_for_hours(tmp_path: Path) -> None:
+def test_disk_filling_for_hours_raises_an_alert(tmp_path: Path) -> None:
     """Real nodes take six hours to say so: tests/replication/test_disk_growth.py."""
     well = {'cute_ready{instance="n1", job="cute"}': 1.0}
     name = 'cute_disk_full_in_seconds{instance="n1", job="cute"}'
@@ -113,14 +117,14 @@ def test_a_disk_that_fills_for_hours(tmp_path: Path) -> None:
     check_raised(tmp_path, {"CuteDiskFullSoon"}, well, well | {name: 45 * 3600.0})
 
 
-def test_open_files_near_the_limit(tmp_path: Path) -> None:
+def test_open_files_near_the_limit_raise_an_alert(tmp_path: Path) -> None:
     labels = '{instance="n1", job="cute"}'
     well = {f"cute_ready{labels}": 1.0, f"process_max_fds{labels}": 1024.0}
     check_raised(tmp_path, set(), well, well | {f"process_open_fds{labels}": 600.0})
     check_raised(tmp_path, {"CuteOpenFiles"}, well, well | {f"process_open_fds{labels}": 900.0})
 
 
-async def test_learners_count_for_no_majority_and_one_that_is_behind_is_named(
+async def test_alerts_exclude_learners_from_the_majority_and_name_a_lagging_one(
     cluster: list[Any], joining: Callable[..., Any], tmp_path: Path
 ) -> None:
     leader = cluster[0]
@@ -137,7 +141,7 @@ async def test_learners_count_for_no_majority_and_one_that_is_behind_is_named(
     check_history(tmp_path, alerts, Phase(30, well), Phase(30, gone, {behind: 60.0}))
 
 
-def test_a_fenced_node(tmp_path: Path) -> None:
+def test_fenced_node_raises_an_alert(tmp_path: Path) -> None:
     """Real nodes say so in tests/cluster/test_second_site.py."""
     well = {'cute_ready{instance="n4", job="cute"}': 1.0}
     for metric in ("cute_fenced", "cute_other_cluster_nodes"):

@@ -51,7 +51,7 @@ async def check_reads(log: AsyncClient, key: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
-async def test_a_key_is_found(node: Any, log: AsyncClient, key: bytes) -> None:
+async def test_arbitrary_key_is_found(node: Any, log: AsyncClient, key: bytes) -> None:
     await check_reads(log, key)
     found = [record.offset async for record in log.search("orders", "by-key", eq=key)]
     assert found == [0, 2]
@@ -64,7 +64,7 @@ async def test_a_key_is_found(node: Any, log: AsyncClient, key: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", KEYS.values(), ids=KEYS)
-async def test_a_condition_speaks_of_it(log: AsyncClient, key: bytes) -> None:
+async def test_condition_accepts_an_arbitrary_key(log: AsyncClient, key: bytes) -> None:
     never = Unchanged(key, -1)
     first = await log.produce("orders", ["a", "b"], only_if=never, compression="zstd")
     assert first.count == 2
@@ -81,7 +81,7 @@ async def test_a_condition_speaks_of_it(log: AsyncClient, key: bytes) -> None:
 
 
 @pytest.mark.parametrize("key", [KEYS["long"], KEYS["binary"]])
-async def test_older_nodes_have_it_found_by_the_client(
+async def test_client_finds_the_key_on_older_nodes(
     log: AsyncClient, key: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     respond = App._respond
@@ -98,7 +98,7 @@ async def test_older_nodes_have_it_found_by_the_client(
             await log.search_page("orders", "by-key", eq=key)
 
 
-async def test_a_long_query_is_taken_apart_on_a_thread(
+async def test_long_query_is_parsed_on_a_thread(
     node: Any, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A megabyte in which each byte is escaped takes longer than a node may be silent."""
@@ -116,6 +116,6 @@ async def test_a_long_query_is_taken_apart_on_a_thread(
     assert "parameters" in problem["detail"]
 
 
-async def test_what_does_not_fit_an_address_is_told_another_way(node: Any) -> None:
+async def test_oversized_url_error_suggests_the_query_method(node: Any) -> None:
     problem = await node.refused("GET", f"{RECORDS}?key={'k' * 9000}", "invalid_request")
     assert "QUERY, which is a GET with its parameters in the body" in problem["detail"]

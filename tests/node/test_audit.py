@@ -60,7 +60,7 @@ async def ask(node: Any, method: str, path: str, token: str = ROOT, **options: A
         return answer.status
 
 
-async def test_every_act_is_there_once_its_answer_is(node: Any) -> None:
+async def test_audit_record_exists_once_the_response_arrives(node: Any) -> None:
     guard(node)
     async with root(node) as log:
         await log.create_stream("orders")
@@ -91,7 +91,7 @@ async def test_every_act_is_there_once_its_answer_is(node: Any) -> None:
     assert secret not in json.dumps(found)
 
 
-async def test_what_takes_an_admin_leaves_a_note(node: Any) -> None:
+async def test_admin_operations_are_audited(node: Any) -> None:
     guard(node)
     async with root(node) as log:
         await log.create_stream("orders")
@@ -111,7 +111,7 @@ async def test_what_takes_an_admin_leaves_a_note(node: Any) -> None:
     ]
 
 
-async def test_a_copy_of_all_data_has_one_note_whichever_node_gives_it(
+async def test_full_data_copy_is_audited_once_on_any_node(
     cluster: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for node in cluster:
@@ -133,7 +133,7 @@ async def test_a_copy_of_all_data_has_one_note_whichever_node_gives_it(
     assert (await notes(leader))[-1]["request"] == "GET /v1/backup/segment"
 
 
-async def test_nobody_changes_it_and_admins_alone_read_it(node: Any) -> None:
+async def test_audit_stream_is_immutable_and_admin_only(node: Any) -> None:
     guard(node)
     async with root(node) as log:
         token = await log.create_token("reader", "write")
@@ -160,7 +160,7 @@ async def test_nobody_changes_it_and_admins_alone_read_it(node: Any) -> None:
     assert await ask(node, "GET", "/v1/streams/_audit/records", token) == 403
 
 
-async def test_refusals_are_noted_now_and_then(cluster: Any) -> None:
+async def test_refusals_are_audited_with_rate_limiting(cluster: Any) -> None:
     for node in cluster:
         guard(node)
     leader, follower, _ = cluster
@@ -176,7 +176,7 @@ async def test_refusals_are_noted_now_and_then(cluster: Any) -> None:
     ]
 
 
-async def test_the_address_is_the_client_s_whichever_node_it_asks(cluster: Any) -> None:
+async def test_audit_records_the_client_address_on_any_node(cluster: Any) -> None:
     for node in cluster:
         guard(node)
     leader, follower, _ = cluster
@@ -188,7 +188,7 @@ async def test_the_address_is_the_client_s_whichever_node_it_asks(cluster: Any) 
     ] * 2
 
 
-async def test_what_moves_leadership_is_noted_before(cluster: Any) -> None:
+async def test_leadership_change_is_audited_beforehand(cluster: Any) -> None:
     for node in cluster:
         guard(node)
     leader, follower, _ = cluster
@@ -199,7 +199,7 @@ async def test_what_moves_leadership_is_noted_before(cluster: Any) -> None:
     assert leader.context.audit.lost == 0
 
 
-async def test_what_cannot_be_noted_is_counted_and_logged(
+async def test_lost_audit_records_are_counted_and_logged(
     bare_node: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(audit, "TRIES_S", 0)
@@ -211,7 +211,7 @@ async def test_what_cannot_be_noted_is_counted_and_logged(
     assert (vars(line)["who"], vars(line)["request"]) == ("ops", "DELETE /v1/streams/orders")
 
 
-async def test_a_node_that_asks_nobody_notes_nothing(node: Any) -> None:
+async def test_node_without_authentication_has_no_audit_stream(node: Any) -> None:
     await node.create("orders")
     listed = await node.call("GET", "/v1/streams", status=200)
     assert [stream["name"] for stream in listed["streams"]] == ["orders"]

@@ -35,12 +35,12 @@ DAY_MS = 86_400_000
 
 
 @pytest.mark.parametrize("who", ["", "me@", "me:pass@", "me:p@ss@"])
-def test_what_is_told_of_a_place_has_no_password(who) -> None:
+def test_displayed_backup_location_has_no_password(who) -> None:
     assert ObjectStorage(f"ftp://{who}host/b@b", None, "b@b").url == "ftp://host/b@b"
 
 
 @pytest.mark.parametrize("url", ["{}", "{}/", "file://{}", "FILE://localhost{}", " {} "])
-def test_a_folder_is_told_with_its_absolute_path(tmp_path, url) -> None:
+def test_backup_folder_is_shown_as_an_absolute_path(tmp_path, url) -> None:
     assert location_at(url.format(tmp_path)).url == str(tmp_path)
 
 
@@ -58,7 +58,7 @@ def test_a_folder_is_told_with_its_absolute_path(tmp_path, url) -> None:
         ("/etc/passwd", "is a file"),
     ],
 )
-def test_a_place_that_is_none_is_refused(tmp_path, monkeypatch, url, wanted) -> None:
+def test_invalid_backup_location_is_refused(tmp_path, monkeypatch, url, wanted) -> None:
     monkeypatch.chdir(tmp_path)
     with pytest.raises(InvalidLocation, match=wanted):
         location_at(url)
@@ -101,7 +101,7 @@ def harmed(path: Path, harm: str) -> None:
         path.unlink()
 
 
-async def test_a_backup_sends_only_what_is_new(
+async def test_incremental_backup_sends_only_new_data(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
     first = await taking.take(calls, place, BAR)
@@ -141,7 +141,7 @@ async def test_backup_with_an_empty_newest_segment_verifies_and_restores(
         assert [record["value"] for record in records] == ["secret", "next"]
 
 
-async def test_a_segment_that_goes_meanwhile_makes_it_begin_again(
+async def test_backup_restarts_when_a_segment_disappears(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     segment, asked = BackupCalls.segment, []
@@ -159,7 +159,7 @@ async def test_a_segment_that_goes_meanwhile_makes_it_begin_again(
     assert checked(place) == []
 
 
-async def test_what_is_still_there_is_copied_before_it_begins_again(
+async def test_backup_copies_remaining_segments_before_restarting(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each time it looks, segments of another stream go."""
@@ -185,7 +185,7 @@ async def test_what_is_still_there_is_copied_before_it_begins_again(
     assert checked(place) == []
 
 
-async def test_one_that_is_broken_off_leaves_the_others_and_the_next_goes_on(
+async def test_interrupted_backup_keeps_earlier_ones_and_the_next_resumes(
     node: Node, calls: BackupCalls, place: Folder, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await taking.take(calls, place, BAR)
@@ -239,7 +239,7 @@ async def test_every_damage_is_found_and_named(
             shutil.rmtree(place.url)
 
 
-async def test_pieces_of_another_history_are_refused(
+async def test_segments_from_a_divergent_history_are_refused(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
     """Their checksums are right, and so are the offsets."""
@@ -279,7 +279,7 @@ async def test_a_backup_is_restored_into_an_empty_folder_only(
 
 
 @as_root
-async def test_root_leaves_backups_and_restored_folders_to_their_owners(
+async def test_backup_and_restore_as_root_preserve_ownership(
     calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     for folder in (tmp_path / "backups", tmp_path / "data"):
@@ -291,7 +291,7 @@ async def test_root_leaves_backups_and_restored_folders_to_their_owners(
     assert of_others(tmp_path / "backups") == of_others(tmp_path / "data") == []
 
 
-async def test_old_backups_go_once_a_later_one_is_old_enough(
+async def test_old_backups_are_pruned_once_a_later_one_is_old_enough(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
     taken = []
@@ -317,7 +317,7 @@ def make_old(place: Folder) -> None:
         os.utime(Path(place.url, name), (0, 0))
 
 
-async def test_clusters_that_share_a_place_keep_their_own_backups(
+async def test_clusters_sharing_a_location_keep_their_own_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     """The second one was restored from the first."""
@@ -377,7 +377,7 @@ async def values(node: Node, stream: str) -> list[str]:
     return [record["value"] for record in (await node.read(stream))["records"]]
 
 
-async def test_a_moment_between_two_backups(
+async def test_restore_to_a_time_between_two_backups(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     await taking.take(calls, place, BAR)
@@ -409,7 +409,7 @@ async def test_a_moment_between_two_backups(
                 assert (fork.offset, fork.epoch > created.epoch) == (end, True)
 
 
-async def test_streams_that_lack_records_before_the_moment_are_named(
+async def test_restore_names_streams_that_lack_records_before_the_target_time(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     await node.create("gone")
@@ -430,7 +430,7 @@ async def test_streams_that_lack_records_before_the_moment_are_named(
         assert await values(new, "orders") == before
 
 
-async def test_a_stream_is_named_also_if_all_that_came_before_the_moment_is_gone(
+async def test_restore_names_a_stream_whose_earlier_records_are_all_gone(
     node: Node, calls: BackupCalls, place: Folder, tmp_path: Path
 ) -> None:
     await node.create("new", **{"segment.bytes": "16KiB"})
@@ -450,7 +450,7 @@ async def test_a_stream_is_named_also_if_all_that_came_before_the_moment_is_gone
         assert await values(new, "orders") == before
 
 
-async def test_the_newest_backup_from_before_a_moment(
+async def test_restore_picks_the_newest_backup_before_a_time(
     node: Node, calls: BackupCalls, place: Folder
 ) -> None:
     first = (await taking.take(calls, place, BAR)).backup
@@ -486,6 +486,6 @@ async def test_a_backup_gives_up_without_a_leader(
     assert "copy its data folder" in done.stderr
 
 
-async def test_too_short_a_keep_names_the_minimum(place: Folder) -> None:
+async def test_too_short_a_retention_error_names_the_minimum(place: Folder) -> None:
     done = await cute_here("backup", "create", place.url, "--keep", "1h")
     assert (done.code, "1h is too short, the minimum is 1d" in done.stderr) == (2, True)

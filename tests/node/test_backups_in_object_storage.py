@@ -79,7 +79,9 @@ def remove_one(url: str, folder: str) -> str:
         return str(name)
 
 
-async def test_what_is_refused_is_told_in_plain_words(node: Node, storage: dict[str, str]) -> None:
+async def test_object_storage_refusals_are_reported_clearly(
+    node: Node, storage: dict[str, str]
+) -> None:
     elsewhere = await cute(
         "backup", "create", "s3://other/cute", "--server", node.config.http_url, **storage
     )

@@ -28,7 +28,7 @@ def codecs(node) -> list[int]:
 
 
 @pytest.mark.parametrize("compression", [None, "zstd", "lz4"])
-async def test_what_is_produced_is_read(node, log, compression: str | None) -> None:
+async def test_produced_batches_are_read_back(node, log, compression: str | None) -> None:
     sent = [Record(TEXT, b"c7", {"h": "☕"}, 5), Record(None, b"c7"), Record(b"")]
     receipt = await log.produce("orders", sent, compression=compression, if_offset=0)
     async with log.producer("orders", compression=compression) as producer:
@@ -45,7 +45,7 @@ async def test_what_is_produced_is_read(node, log, compression: str | None) -> N
         assert [r.offset for r in records] == [*range(min(23, limit))]
 
 
-async def test_conditions_and_keys_go_with_batches(node, log) -> None:
+async def test_conditions_and_keys_work_with_batches(node, log) -> None:
     first = await log.produce("orders", TEXT, idempotency_key="k", compression="zstd")
     again = await log.produce("orders", TEXT, idempotency_key="k", compression="lz4")
     assert (again.first_offset, again.duplicate) == (first.first_offset, True)
@@ -102,7 +102,9 @@ async def test_refusals_are_the_same_for_batches(node, log) -> None:
         ({"timestamp": 1008}, [9, 8]),
     ],
 )
-async def test_pages_go_downward(node, log, options: dict[str, Any], expected: list[int]) -> None:
+async def test_batch_pages_are_read_in_descending_order(
+    node, log, options: dict[str, Any], expected: list[int]
+) -> None:
     for first in (0, 4):
         batch = [
             Record(b"v", b"k%d" % (n % 3), timestamp=1000 + n) for n in range(first, first + 4)

@@ -54,7 +54,7 @@ def pack(value: object) -> bytes:
         b'{"x":' + b"[" * 100_000,
     ],
 )
-def test_what_is_no_json_is_refused(raw) -> None:
+def test_invalid_json_is_refused(raw) -> None:
     refused(raw)
 
 
@@ -71,7 +71,7 @@ def test_what_is_no_json_is_refused(raw) -> None:
         b"\xc1",
     ],
 )
-def test_what_is_no_msgpack_is_refused(raw) -> None:
+def test_invalid_msgpack_is_refused(raw) -> None:
     refused(raw, MSGPACK)
 
 
@@ -89,7 +89,7 @@ def test_what_is_no_msgpack_is_refused(raw) -> None:
         ('{"records":[{"timestamp":1,"timestamp":1,"value":"\\u0022\\u0022"}]}', "timestamp"),
     ],
 )
-def test_two_values_under_one_name_are_refused(raw, name) -> None:
+def test_duplicate_json_field_is_refused(raw, name) -> None:
     problem = refused(raw)
     assert problem.facts["field"] == name
     assert "duplicate" in problem.detail
@@ -125,13 +125,13 @@ def test_a_repeated_header_is_found_however_it_is_written(name, value) -> None:
     refused(f'{{"records":[{{"value":{text},"headers":{{{once}:{text},{twice}:{text}}}}}]}}')
 
 
-def test_two_values_under_one_name_are_refused_in_msgpack() -> None:
+def test_duplicate_msgpack_field_is_refused() -> None:
     twice = b"\x82\xa5value\xa1a\xa5value\xa1b"
     problem = refused(b"\x81\xa7records\x91" + twice, MSGPACK)
     assert problem.facts["field"] == "value"
 
 
-def test_a_field_that_may_be_left_out_does_not_hide_another_that_is_there_twice() -> None:
+def test_omitted_optional_field_does_not_hide_a_duplicate_field() -> None:
     form = Form(MemberBody)
     for raw in (
         b'{"id":"a","raft":"h:1","raft":"h:2"}',
@@ -147,7 +147,7 @@ def test_a_field_that_may_be_left_out_does_not_hide_another_that_is_there_twice(
         assert decode_body(raw, JSON, form).role == role
 
 
-def test_a_map_whose_key_is_an_array_is_no_value() -> None:
+def test_map_with_an_array_key_is_refused() -> None:
     body = decode(b"\x81\xa7records\x91\x81\xa5value\x81\x91\xd9\x01a\x01", MSGPACK)
     with pytest.raises(Problem, match="expected bin, str or nil"):
         records_of(body)
@@ -177,7 +177,7 @@ def test_msgpack_takes_nothing_else_for_a_value(value, came) -> None:
 
 
 @pytest.mark.parametrize("field", [b"\xa5value\xa2a\xff", b"\xa5value\xc0\xa3key\xa1\xff"])
-def test_a_text_for_a_value_or_a_key_is_utf_8(field) -> None:
+def test_string_key_or_value_is_encoded_as_utf_8(field) -> None:
     size = b"\x82" if b"key" in field else b"\x81"
     body = decode(b"\x81\xa7records\x91" + size + field, MSGPACK)
     with pytest.raises(Problem, match=r"records\[0\]\.(key|value): is not UTF-8"):
@@ -204,7 +204,7 @@ def test_a_body_takes_no_more_memory_than_a_few_times_its_size(raw, content_type
         tracemalloc.stop()
 
 
-def test_a_refusal_is_short_whatever_came() -> None:
+def test_error_message_is_short_for_any_input() -> None:
     value = "x" * 100_000
     with pytest.raises(StreamConfigError) as error:
         parse_stream_config({"segment.bytes": value})
@@ -230,7 +230,7 @@ def test_a_refusal_is_short_whatever_came() -> None:
         ('{"records":[{"headers":{"a":"b","n":null}}]}', "headers.n: Expected text; got null"),
     ],
 )
-def test_a_refusal_says_what_helps_and_where(raw: bytes | str, detail: str) -> None:
+def test_error_message_gives_the_fix_and_the_location(raw: bytes | str, detail: str) -> None:
     assert detail in refused(raw).detail
 
 
@@ -241,24 +241,24 @@ def test_json_may_be_in_any_encoding_of_unicode(encoding: str) -> None:
     refused("\0[".encode(encoding))
 
 
-def test_msgpack_knows_no_base64() -> None:
+def test_msgpack_does_not_accept_base64() -> None:
     assert refused(pack({"records": [{"value_b64": "YQ=="}]}), MSGPACK).facts["nearest"] == "value"
 
 
-def test_a_refusal_names_the_field_what_came_and_what_is_wanted() -> None:
+def test_error_names_the_field_and_the_expected_and_actual_values() -> None:
     problem = refused('{"records":[{"value":"a"},{"value":"a","timestamp":"now"}]}')
     assert problem.facts["field"] == "records[1].timestamp"
     assert "Expected int" in problem.detail
     assert "'now'" in problem.detail
 
 
-def test_an_unknown_field_names_the_nearest() -> None:
+def test_unknown_field_suggests_the_closest_one() -> None:
     problem = refused('{"records":[{"value":"a","header":{}}]}')
     assert problem.facts["field"] == "records[0].header"
     assert problem.facts["nearest"] == "headers"
 
 
-def test_a_field_in_the_wrong_place_is_unknown_there() -> None:
+def test_unknown_nested_field_is_reported_with_its_path() -> None:
     problem = refused('{"records":[{"value":"a"}],"if":{"ofset":1}}')
     assert problem.facts["field"] == "if.ofset"
     assert problem.facts["nearest"] == "offset"
@@ -273,7 +273,7 @@ def test_an_unknown_field_may_have_any_name(name) -> None:
     assert problem.facts["field"] == f"records[0].{name}"
 
 
-def test_what_came_is_shown_in_short() -> None:
+def test_offending_input_is_truncated_in_the_error() -> None:
     problem = refused(json.dumps({"records": [{"value": "a", "timestamp": "x" * 100_000}]}))
     assert len(problem.detail) < 300
 

@@ -33,9 +33,7 @@ POWERSHELL = "Mozilla/5.0 (Windows NT 10.0; en-US) PowerShell/7.5.0"
         {"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"},
     ],
 )
-async def test_a_page_by_a_name_that_somebody_else_points_here_is_refused(
-    node, host, browser
-) -> None:
+async def test_browser_request_with_a_foreign_host_name_is_refused(node, host, browser) -> None:
     for method, path in (("GET", "/v1/cluster"), ("PUT", "/v1/streams/a"), ("GET", "/nowhere")):
         headers = browser | {"Host": host}
         problem = await node.refused(method, path, "forbidden", headers=headers)
@@ -54,12 +52,12 @@ async def test_a_page_by_a_name_that_somebody_else_points_here_is_refused(
         NODE_JS,
     ],
 )
-async def test_a_program_asks_by_any_name_that_leads_here(node, program) -> None:
+async def test_non_browser_client_may_use_any_host_name(node, program) -> None:
     for host in ("log.example.org", "cute.logs.svc.cluster.local:8101"):
         await node.call("GET", "/v1/streams", status=200, headers=program | {"Host": host})
 
 
-async def test_a_real_browser_cannot_be_led_here(node) -> None:
+async def test_dns_rebinding_fails_in_a_real_browser(node) -> None:
     """DNS rebinding: the page came from elsewhere, and its name leads to this node since then."""
     if reason := missing():
         pytest.skip(reason)
@@ -124,7 +122,7 @@ async def test_a_page_of_another_site_is_refused(node, headers) -> None:
         assert problem["setting"] == "http_hosts"
 
 
-async def test_a_nodes_own_page_a_typed_address_and_a_link_are_served(node) -> None:
+async def test_same_origin_typed_url_and_link_requests_are_served(node) -> None:
     own = node.config.http_url
     link = {"Sec-Fetch-Mode": "navigate", "Sec-Fetch-Dest": "document"}
     for headers in (
@@ -138,7 +136,7 @@ async def test_a_nodes_own_page_a_typed_address_and_a_link_are_served(node) -> N
     await node.refused("POST", LEADER, "forbidden", headers=form)
 
 
-async def test_a_page_behind_a_proxy_that_changes_the_host_is_served_if_it_is_named(
+async def test_page_behind_a_host_rewriting_proxy_is_served_if_configured(
     start_node,
 ) -> None:
     node = await start_node(http_hosts=frozenset({"log.example.org"}))
@@ -146,14 +144,14 @@ async def test_a_page_behind_a_proxy_that_changes_the_host_is_served_if_it_is_na
     await node.call("GET", "/v1/streams", status=200, headers=page)
 
 
-async def test_no_answer_may_be_framed_or_taken_for_another_type(node) -> None:
+async def test_responses_forbid_framing_and_mime_sniffing(node) -> None:
     for path in ("/livez", "/nowhere", "/metrics"):
         async with node.http.get(node.url(path)) as response:
             assert response.headers["X-Frame-Options"] == "DENY"
             assert response.headers["X-Content-Type-Options"] == "nosniff"
 
 
-def test_names_come_as_a_list_or_with_commas() -> None:
+def test_host_names_are_a_list_or_comma_separated() -> None:
     flags = {"id": "n1", "data": "/tmp/n1", "cluster": "n1=127.0.0.1:9101"}
     wanted = {"log.example.org", "b"}
     for given in ("log.example.org, B", ["LOG.example.org", "b"]):

@@ -10,7 +10,7 @@ from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, Tx
 from cute_logger.replication.levels import NEWEST_LEVEL
 
 
-async def test_a_key_changes_hands_once(node) -> None:
+async def test_conditional_append_updates_a_key_once(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders")
         first = await log.produce("orders", "a", key="c7", only_if=Unchanged("c7", -1))
@@ -23,7 +23,7 @@ async def test_a_key_changes_hands_once(node) -> None:
         assert again.duplicate
 
 
-async def test_an_index_finds_nothing_new(node) -> None:
+async def test_no_match_condition_holds_while_the_index_finds_nothing_new(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("orders")
         await log.create_index("orders", "user", on="value:/user")
@@ -37,7 +37,7 @@ async def test_an_index_finds_nothing_new(node) -> None:
 
 
 @pytest.mark.parametrize("user", ["4711", "true", "null", " 1.5", 4711, True, "ann", '"ann"'])
-async def test_a_text_is_no_number(node, user: str | int) -> None:
+async def test_condition_distinguishes_text_from_numbers(node, user: str | int) -> None:
     """Each value is there once, whatever JSON would take it for."""
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("users")
@@ -60,7 +60,7 @@ async def test_a_text_is_no_number(node, user: str | int) -> None:
                 await log.produce("users", record, only_if=NoMatch("by-key", taken, -1))
 
 
-async def test_a_text_like_a_number_takes_one_request(node, monkeypatch) -> None:
+async def test_number_like_text_takes_one_request(node, monkeypatch) -> None:
     await node.until(lambda: node.replica.status.cluster().feature_level == NEWEST_LEVEL)
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("users")

@@ -61,7 +61,7 @@ async def values(log: AsyncClient) -> list[bytes | None]:
     return [record.value for record in await log.read("orders")]
 
 
-async def test_a_client_goes_on_with_another_cluster_and_says_so(orders, log, caplog) -> None:
+async def test_client_follows_a_replaced_cluster_and_warns(orders, log, caplog) -> None:
     for i in range(60):
         await log.produce("orders", f"old{i}")
     await found_another(orders)
@@ -72,7 +72,7 @@ async def test_a_client_goes_on_with_another_cluster_and_says_so(orders, log, ca
     assert await values(log) == [b"new", b"more"]
 
 
-async def test_an_append_comes_first(orders, log) -> None:
+async def test_append_as_the_first_request_to_a_replaced_cluster_succeeds(orders, log) -> None:
     """Its producer's id is somebody else's there."""
     await log.produce("orders", "old")
     async with log.producer("orders") as producer:
@@ -97,7 +97,7 @@ async def test_a_tail_does_not_go_on_in_another_cluster(orders, log) -> None:
         assert (await anext(records)).value == b"new"
 
 
-async def test_a_lease_is_good_in_its_cluster_alone(orders, log) -> None:
+async def test_lease_is_valid_only_in_its_own_cluster(orders, log) -> None:
     lease = await log.lease("billing", "orders")
     await found_another(orders)
     async with AsyncClient([orders.config.http_url]) as other:
@@ -106,7 +106,7 @@ async def test_a_lease_is_good_in_its_cluster_alone(orders, log) -> None:
         await log.commit_offset("billing", "orders", 1, lease=lease)
 
 
-async def test_a_client_goes_on_when_its_cluster_is_set_back(orders, log, set_back) -> None:
+async def test_client_continues_after_its_cluster_is_rolled_back(orders, log, set_back) -> None:
     for i in range(20):
         await log.produce("orders", f"lost{i}")
     async with aclosing(log.tail("orders", 0)) as records:
@@ -120,7 +120,7 @@ async def test_a_client_goes_on_when_its_cluster_is_set_back(orders, log, set_ba
     assert await values(log) == [b"a", b"b"]
 
 
-async def test_a_token_that_no_log_ever_reached_is_told_soon(orders, log) -> None:
+async def test_session_token_beyond_the_log_fails_fast(orders, log) -> None:
     problem = await orders.refused("GET", RECORDS, "not_caught_up", params={"after": 999_999})
     assert problem["log_end"] == orders.replica.status.applied_index
     with pytest.raises(SessionLost):

@@ -50,12 +50,12 @@ def test_three_settings_are_enough() -> None:
 
 
 @pytest.mark.parametrize("name", ["id", "data", "cluster"])
-def test_what_is_missing_is_named_with_its_flag_and_variable(name) -> None:
+def test_missing_setting_error_names_its_flag_and_variable(name) -> None:
     with pytest.raises(ConfigError, match=f"{name}: missing.*--{name}.*CUTE_{name.upper()}"):
         load(**{name: None})
 
 
-def test_a_flag_beats_the_environment_beats_the_file_beats_the_default(tmp_path) -> None:
+def test_precedence_is_flag_environment_file_default(tmp_path) -> None:
     path = file(tmp_path, 'log_level = "debug"')
     environment = {"CUTE_LOG_LEVEL": "warning"}
 
@@ -66,18 +66,18 @@ def test_a_flag_beats_the_environment_beats_the_file_beats_the_default(tmp_path)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_file_is_taken_as_programs_save_it(tmp_path, encoding) -> None:
+def test_config_file_is_read_in_common_editor_formats(tmp_path, encoding) -> None:
     path = tmp_path / "node.toml"
     path.write_bytes('log_level = "debug"\r\nhttp_hosts = "a.example"\r\n'.encode(encoding))
     assert load(config=str(path)).log_level == "debug"
 
 
-def test_a_text_without_quotes_is_told(tmp_path) -> None:
+def test_unquoted_string_error_suggests_quotes(tmp_path) -> None:
     with pytest.raises(ConfigError, match=r"line 2, column 8.*strings need quotes"):
         load(config=file(tmp_path, 'id = "n1"\ndata = /var/lib/cute'))
 
 
-def test_words_are_taken_as_people_write_them(tmp_path) -> None:
+def test_keyword_values_ignore_case_and_whitespace(tmp_path) -> None:
     path = file(tmp_path, 'log_level = " INFO "\nlog_format = "Json"\njoin = "on"\ninsecure = 1')
     config = load(config=path)
     assert (config.log_level, config.log_format) == ("info", "json")
@@ -104,12 +104,12 @@ def test_a_tilde_is_the_home_folder_in_every_path(tmp_path, monkeypatch) -> None
 
 
 @pytest.mark.parametrize("place", ["s3:/data", "s3://data", "nas:/data", "me@nas:data", r"C:\data"])
-def test_a_place_elsewhere_is_no_data_folder(place) -> None:
+def test_data_folder_must_be_a_local_path(place) -> None:
     with pytest.raises(ConfigError, match=r"data .*not a local path"):
         load(data=place)
 
 
-def test_a_file_has_every_kind_of_value(tmp_path) -> None:
+def test_config_file_supports_every_value_type(tmp_path) -> None:
     path = file(
         tmp_path,
         """
@@ -141,22 +141,22 @@ def test_the_environment_names_the_file(tmp_path) -> None:
     assert load({"CUTE_CONFIG": path}).log_format == "json"
 
 
-def test_an_unknown_key_of_the_file_names_the_nearest(tmp_path) -> None:
+def test_unknown_config_key_suggests_the_closest_one(tmp_path) -> None:
     with pytest.raises(ConfigError, match="'http_advertise'"):
         load(config=file(tmp_path, 'http_advertize = "http://a:1"'))
 
 
-def test_a_key_in_capitals_is_led_to_the_same_in_small_letters(tmp_path) -> None:
+def test_uppercase_config_key_suggests_the_lowercase_one(tmp_path) -> None:
     with pytest.raises(ConfigError, match="the nearest known one is 'id'"):
         load(config=file(tmp_path, 'ID = "n1"'))
 
 
-def test_a_mistyped_variable_names_the_nearest() -> None:
+def test_mistyped_variable_suggests_the_closest_one() -> None:
     with pytest.raises(ConfigError, match="'CUTE_LOG_LEVEL'"):
         load({"CUTE_LOG_LEVL": "debug"})
 
 
-def test_variables_that_kubernetes_sets_are_none_of_ours() -> None:
+def test_kubernetes_variables_are_ignored() -> None:
     load({"CUTE_SERVICE_HOST": "10.0.0.1", "CUTE_PORT_9101_TCP": "tcp://…", "CUTE_SERVER": "x"})
 
 
@@ -165,7 +165,7 @@ def test_an_unreadable_file_is_named(tmp_path) -> None:
         load(config=str(tmp_path / "nowhere.toml"))
 
 
-def test_a_file_that_is_no_toml_is_named(tmp_path) -> None:
+def test_invalid_toml_error_names_the_file(tmp_path) -> None:
     with pytest.raises(ConfigError, match="is not valid TOML"):
         load(config=file(tmp_path, "id = "))
 
@@ -201,13 +201,13 @@ def test_a_file_that_is_no_toml_is_named(tmp_path) -> None:
         ("check_quorum", "50ms"),
     ],
 )
-def test_a_wrong_value_is_refused_under_its_name(setting, value) -> None:
+def test_invalid_value_error_names_the_setting(setting, value) -> None:
     with pytest.raises(ConfigError) as refused:
         load(**{setting: value})
     assert str(refused.value).startswith(setting)
 
 
-def test_a_duration_in_big_m_still_starts_a_node_and_is_told(tmp_path, caplog) -> None:
+def test_duration_with_capital_m_is_accepted_with_a_warning(tmp_path, caplog) -> None:
     config = load(config=file(tmp_path, 'checkpoint_period = "6M"\nwal_segment_bytes = "8M"'))
     assert (config.checkpoint_period, config.wal_segment_bytes) == (360_000, 8_000_000)
     (told,) = caplog.messages
@@ -217,7 +217,7 @@ def test_a_duration_in_big_m_still_starts_a_node_and_is_told(tmp_path, caplog) -
 
 
 @pytest.mark.parametrize("setting", ["checkpoint_period", "wal_segment_bytes", "http"])
-def test_a_wrong_value_in_big_m_is_named_as_it_was_written(setting) -> None:
+def test_invalid_value_with_capital_m_is_quoted_as_written(setting) -> None:
     with pytest.raises(ConfigError, match=r"'1\.5\.M'"):
         load(**{setting: "1.5.M"})
 
@@ -245,7 +245,7 @@ def test_other_addresses_than_loopback_need_insecure(exposed) -> None:
 TLS = {"tls_cert": "n1.pem", "tls_key": "n1-key.pem", "tls_ca": "ca.pem"}
 
 
-def test_other_addresses_than_loopback_are_open_to_tls_with_a_root_token() -> None:
+def test_non_loopback_address_is_allowed_with_tls_and_a_root_token() -> None:
     exposed = {"cluster": "n1=10.0.0.1:9101", "http": "10.0.0.1:8101"}
     with pytest.raises(ConfigError, match="root_token_file"):
         load(**exposed, **TLS)
@@ -270,7 +270,7 @@ def test_loopback_needs_no_permission(host) -> None:
     load(http=f"{host}:8101", cluster=f"n1={host}:9101")
 
 
-def test_a_wildcard_address_needs_one_to_advertise() -> None:
+def test_wildcard_address_requires_an_advertised_address() -> None:
     with pytest.raises(ConfigError, match="http_advertise"):
         load(http="0.0.0.0:8101", insecure=True)
 

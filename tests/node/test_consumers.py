@@ -62,7 +62,7 @@ async def until_renewed(log: AsyncClient, *, times: int) -> None:
         left_ms = position.lease.expires_in_ms
 
 
-async def test_it_goes_on_behind_what_was_done(log: AsyncClient) -> None:
+async def test_consumer_resumes_after_processed_records(log: AsyncClient) -> None:
     async with log.consume("orders", group="billing") as orders:
         assert await taken(orders, 3) == [b"a", b"b", b"c"]
     assert await log.committed_offset("billing", "orders") == 2
@@ -81,7 +81,7 @@ async def test_it_goes_on_behind_what_was_done(log: AsyncClient) -> None:
         assert await taken(orders, 1) == [b"a"]
 
 
-async def test_it_commits_behind_the_handler(log: AsyncClient) -> None:
+async def test_consumer_commits_after_the_handler(log: AsyncClient) -> None:
     async with log.consume("orders", group="billing") as orders:
         await taken(orders, 4)
         await until_committed(log, 3)
@@ -100,7 +100,7 @@ async def test_a_loop_is_stopped_between_two_records(log: AsyncClient) -> None:
     assert await log.committed_offset("billing", "orders") == 5
 
 
-async def test_what_follows_from_a_record_is_appended_with_its_commit(log: AsyncClient) -> None:
+async def test_output_records_are_appended_atomically_with_the_commit(log: AsyncClient) -> None:
     await log.create_stream("invoices")
     async with log.consume("orders", group="billing") as orders:
         with pytest.raises(ValueError, match="no current record"):
@@ -127,7 +127,7 @@ async def test_another_member_goes_on_when_the_first_has_left(log: AsyncClient) 
             assert await taken(orders, 1) == [b"c"]
 
 
-async def test_a_newcomer_takes_the_place_of_an_older_one_of_its_name(
+async def test_new_member_replaces_an_older_one_with_the_same_name(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(held_lease, "HOLD_MS", 50)
@@ -188,7 +188,9 @@ with Client(sys.argv[1]) as log, log.consume("orders", group="billing"):
 """
 
 
-async def test_who_crashes_as_its_block_begins_is_replaced_at_once(node, log: AsyncClient) -> None:
+async def test_consumer_that_crashes_on_entry_is_replaced_immediately(
+    node, log: AsyncClient
+) -> None:
     url = node.config.http_url
     process = await asyncio.create_subprocess_exec(sys.executable, "-c", DYING_SCRIPT, url)
     async with asyncio.timeout(SOON_S):
@@ -197,7 +199,7 @@ async def test_who_crashes_as_its_block_begins_is_replaced_at_once(node, log: As
             assert await taken(orders, 1) == [b"a"]
 
 
-async def test_who_gives_up_entering_leaves_no_lease(log: AsyncClient, monkeypatch) -> None:
+async def test_cancelled_entry_leaves_no_lease(log: AsyncClient, monkeypatch) -> None:
     async def give_up(*_: object) -> None:
         raise asyncio.CancelledError
 
@@ -236,7 +238,7 @@ async def test_a_lease_lasts_as_long_as_a_handler(
     assert await log.committed_offset("billing", "orders") == 5
 
 
-async def test_who_slept_for_longer_than_its_lease_hands_out_nothing(
+async def test_consumer_paused_beyond_its_lease_yields_no_records(
     node, log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(held_lease, "TTL_MS", 500)
@@ -319,7 +321,7 @@ async def test_leaving_keeps_the_lease_until_the_last_commit(
 
 
 @pytest.mark.parametrize("name", ["consume", "work"])
-async def test_closing_the_client_ends_it_without_another_word(
+async def test_closing_the_client_ends_the_consumer_quietly(
     node, log: AsyncClient, caplog: pytest.LogCaptureFixture, name: str
 ) -> None:
     async def close_under_a_loop() -> None:
@@ -343,7 +345,7 @@ async def test_closing_the_client_ends_it_without_another_word(
     assert not caplog.messages
 
 
-async def test_it_works_in_its_block_alone(log: AsyncClient) -> None:
+async def test_consumer_is_usable_only_inside_its_block(log: AsyncClient) -> None:
     orders = log.consume("orders", group="billing")
     for _ in range(2):
         with pytest.raises(ClientUnusable, match=r"with log\.consume"):
@@ -352,7 +354,7 @@ async def test_it_works_in_its_block_alone(log: AsyncClient) -> None:
             assert await taken(orders, 1) == [b"a"]
 
 
-async def test_who_gives_up_waiting_misses_nothing(log: AsyncClient) -> None:
+async def test_cancelled_wait_misses_no_records(log: AsyncClient) -> None:
     async with log.consume("orders", group="billing") as orders:
         await taken(orders, 5)
         with pytest.raises(TimeoutError):
@@ -362,7 +364,7 @@ async def test_who_gives_up_waiting_misses_nothing(log: AsyncClient) -> None:
         assert await taken(orders, 1) == [b"f"]
 
 
-async def test_removed_records_are_told_or_skipped(log: AsyncClient) -> None:
+async def test_removed_records_are_reported_or_skipped(log: AsyncClient) -> None:
     await log.commit_offset("billing", "orders", 1)
     await log.trim("orders", 3)
     for _ in range(2):
@@ -375,7 +377,7 @@ async def test_removed_records_are_told_or_skipped(log: AsyncClient) -> None:
 
 
 @pytest.mark.parametrize("is_made_again", [True, False])
-async def test_a_stream_that_goes_ends_it(log: AsyncClient, is_made_again: bool) -> None:
+async def test_stream_deletion_ends_the_consumer(log: AsyncClient, is_made_again: bool) -> None:
     async def outlive() -> None:
         async with log.consume("orders", group="billing") as orders:
             await taken(orders, 5)

@@ -111,7 +111,7 @@ rows = st.one_of(*(st.lists(each, min_size=1, max_size=20) for each in (bare, ke
 
 
 @given(rows)
-def test_records_are_the_same_in_both_ways(records: list[Any]) -> None:
+def test_both_body_scanners_agree_on_records(records: list[Any]) -> None:
     records = [(key, value, names or None, stamp) for key, value, names, stamp in records]
     body = encode_rows(records)
     newest = max((row[3] for row in records if row[3] is not None), default=0)
@@ -119,7 +119,7 @@ def test_records_are_the_same_in_both_ways(records: list[Any]) -> None:
 
 
 @given(rows, st.data())
-def test_a_body_is_taken_if_it_is_written_in_the_one_way(records: list[Any], data: Any) -> None:
+def test_body_is_accepted_only_in_canonical_encoding(records: list[Any], data: Any) -> None:
     """Some of its parts are written in another way than the first."""
     parts = [array_forms(len(records))] + [
         part for row in records for part in (array_forms(4), *map(forms, row))
@@ -144,7 +144,7 @@ ROWS = [
 
 @pytest.mark.parametrize("row", ROWS, ids=range(len(ROWS)))
 @pytest.mark.parametrize("count", [1, 2, 16])
-def test_every_other_way_to_write_a_record_is_refused(row: tuple[Any, ...], count: int) -> None:
+def test_every_non_canonical_record_encoding_is_refused(row: tuple[Any, ...], count: int) -> None:
     parts = [array_forms(count)] + [array_forms(4), *map(forms, row)] * count
     right = [ways[0] for ways in parts]
     newest = row[3] or 0
@@ -157,7 +157,7 @@ def test_every_other_way_to_write_a_record_is_refused(row: tuple[Any, ...], coun
 
 
 @given(rows, st.data())
-def test_a_broken_body_is_refused_in_both_ways(records: list[Any], data: Any) -> None:
+def test_both_body_scanners_refuse_a_malformed_body(records: list[Any], data: Any) -> None:
     body = bytearray(encode_rows(records))
     at = data.draw(st.integers(0, min(len(body), 60) - 1))
     body[at : at + data.draw(st.integers(0, 2))] = data.draw(st.binary(max_size=2))

@@ -23,7 +23,9 @@ async def log(node) -> AsyncIterator[AsyncClient]:
 
 
 @pytest.mark.parametrize("condition", RULED_OUT)
-async def test_a_refusal_takes_no_entry_and_spares_a_repeat(log, condition, monkeypatch) -> None:
+async def test_early_refusal_logs_no_entry_and_exempts_duplicates(
+    log, condition, monkeypatch
+) -> None:
     parts = [TxAppend("other", "v"), TxAppend("s", "v", **condition)]
     first = await log.transact(parts, idempotency_key="once")
     await log.produce("s", "v", key="k")
@@ -51,7 +53,7 @@ async def test_a_transaction_names_its_first_part_that_fails(log: AsyncClient) -
     assert (caught.value.facts["part_index"], caught.value.actual) == (1, 2)
 
 
-async def test_a_leader_that_no_majority_confirms_refuses_nothing(cluster) -> None:
+async def test_unconfirmed_leader_makes_no_early_refusal(cluster) -> None:
     """Another may lead by now, and have created the stream or the index, or made them anew."""
     leader, *followers = cluster
     await leader.create("s")

@@ -46,7 +46,9 @@ async def test_a_fenced_node_answers_at_once(tmp_path: Path, root_file: str) -> 
             assert "is fenced" in (await asyncio.wait_for(asked, DEADLINE_S / 2))["detail"]
 
 
-async def test_who_shows_no_token_does_not_wait_for_a_start(tmp_path: Path, root_file: str) -> None:
+async def test_unauthenticated_request_does_not_wait_for_startup(
+    tmp_path: Path, root_file: str
+) -> None:
     async with serving(node_config(tmp_path, root_token_file=root_file)) as node:
         async with asyncio.timeout(DEADLINE_S / 2):
             await node.call("GET", "/livez", status=200)

@@ -104,7 +104,7 @@ async def test_many_appends_at_once_keep_their_order(node) -> None:
     assert node.context.under_way == 0
 
 
-async def test_a_repeat_of_a_producer_gets_its_first_receipt(node) -> None:
+async def test_duplicate_append_gets_its_original_receipt(node) -> None:
     await node.create("orders")
     body = batch(b"a", stamp=(9, 0, 0))
     async with door(node.config.http) as end:
@@ -115,7 +115,7 @@ async def test_a_repeat_of_a_producer_gets_its_first_receipt(node) -> None:
     assert (await node.read("orders"))["next_offset"] == 1
 
 
-async def test_conditions_and_keys_are_those_of_http(node) -> None:
+async def test_conditions_and_keys_behave_as_over_http(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -132,7 +132,7 @@ async def test_conditions_and_keys_are_those_of_http(node) -> None:
     assert used["first_offset"] == 0
 
 
-async def test_batches_that_another_thread_looks_at_keep_their_order(node) -> None:
+async def test_batches_validated_on_another_thread_keep_their_order(node) -> None:
     """Of one producer, what overtakes another is refused, and sent again."""
     await node.create("orders")
     large, small = [bytes(KIB)] * 1100, [b"small"]
@@ -152,7 +152,7 @@ async def test_batches_that_another_thread_looks_at_keep_their_order(node) -> No
     assert node.context.bodies.taken == 0
 
 
-async def test_a_refused_large_batch_holds_nobody_up(node) -> None:
+async def test_refused_large_batch_blocks_no_other_append(node) -> None:
     await node.create("orders")
     wrong = batch(*[bytes(KIB)] * 1100)[:-1] + b"?"
     late = batch(*[bytes(KIB)] * 1100)
@@ -206,7 +206,7 @@ async def test_a_wrong_request_is_refused_and_the_next_is_served(node, name) -> 
 
 
 @pytest.mark.parametrize("size", [0, 4, 8 * MIB + 64 * KIB + 1, 2**32 - 1])
-async def test_what_is_no_frame_ends_the_connection(node, size) -> None:
+async def test_malformed_frame_closes_the_connection(node, size) -> None:
     async with door(node.config.http) as end:
         await end.frame()
         end.send(struct.pack("<IIB", size, 3, APPEND))
@@ -217,7 +217,7 @@ async def test_what_is_no_frame_ends_the_connection(node, size) -> None:
     await node.until(lambda: not node.context.non_http)
 
 
-async def test_what_was_asked_before_a_broken_frame_is_carried_out(node) -> None:
+async def test_requests_before_a_malformed_frame_are_executed(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -235,7 +235,7 @@ async def test_another_version_is_refused(node) -> None:
         await end.until_closed()
 
 
-async def test_what_begins_like_a_preamble_and_is_none_gets_http_answers(node) -> None:
+async def test_partial_preamble_match_is_handled_as_http(node) -> None:
     async with door(node.config.http, b"CUTE") as end:
         end.send(b" / HTTP/1.1\r\nHost: x\r\n\r\n")
         async with asyncio.timeout(60):
@@ -249,7 +249,7 @@ async def test_a_connection_without_a_frame_is_closed(node, monkeypatch) -> None
     await node.until(lambda: node.context.connections == 0)
 
 
-async def test_a_frame_that_does_not_come_is_given_up(node, monkeypatch) -> None:
+async def test_incomplete_frame_times_out(node, monkeypatch) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
     async with door(node.config.http) as end:
         await end.frame()
@@ -260,7 +260,7 @@ async def test_a_frame_that_does_not_come_is_given_up(node, monkeypatch) -> None
     await node.until(lambda: node.context.bodies.taken == 0)
 
 
-async def test_a_frame_that_begins_after_a_rest_has_its_time(node) -> None:
+async def test_frame_after_an_idle_period_gets_a_full_timeout(node) -> None:
     await node.create("orders")
     sent = append(1, batch(b"a"))
     async with door(node.config.http) as end:
@@ -276,7 +276,7 @@ async def test_a_frame_that_begins_after_a_rest_has_its_time(node) -> None:
         assert (await end.frame()).kind == RECEIPT
 
 
-async def test_a_connection_that_rests_is_closed_in_the_end(node, monkeypatch) -> None:
+async def test_idle_connection_is_eventually_closed(node, monkeypatch) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
     monkeypatch.setattr(binary_connection, "IDLE_S", 0.2)
     await node.create("orders")
@@ -308,7 +308,7 @@ async def test_frames_count_against_the_budget_as_they_arrive(start_node) -> Non
     await node.until(lambda: node.context.bodies.taken == 0)
 
 
-async def test_requests_under_way_are_bounded(node, monkeypatch) -> None:
+async def test_requests_in_flight_are_bounded(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.frames.connection.REQUESTS_MAX", 4)
     await node.create("orders")
     largest = 0
@@ -336,9 +336,7 @@ async def _flood(end: DoorEnd, request_bytes: int) -> None:
         await end.writer.drain()
 
 
-async def test_a_client_that_takes_no_answers_is_read_no_more_and_cut_off(
-    node, monkeypatch
-) -> None:
+async def test_client_that_reads_no_responses_is_paused_and_disconnected(node, monkeypatch) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.5)
     async with door(node.config.http) as end:
         with pytest.raises(ConnectionError):
@@ -348,7 +346,7 @@ async def test_a_client_that_takes_no_answers_is_read_no_more_and_cut_off(
     assert node.context.bodies.taken == 0
 
 
-async def test_connections_beyond_the_limit_are_told_so(start_node) -> None:
+async def test_connections_beyond_the_limit_get_an_error(start_node) -> None:
     node = await start_node(connections_max=1)
     await node.create("orders")
     await node.http.close()
@@ -362,7 +360,7 @@ async def test_connections_beyond_the_limit_are_told_so(start_node) -> None:
     await node.until(lambda: node.context.connections == 0)
 
 
-async def test_a_stopping_node_finishes_what_is_under_way_and_refuses_the_rest(
+async def test_stopping_node_finishes_in_flight_requests_and_refuses_the_rest(
     node, monkeypatch
 ) -> None:
     await node.create("orders")
@@ -407,7 +405,7 @@ async def test_a_follower_says_where_the_leader_is(cluster) -> None:
     assert problem["leader_http"] == leader.config.http_url
 
 
-async def test_an_append_without_a_majority_is_unknown_in_time(cluster) -> None:
+async def test_append_without_a_majority_times_out_as_unknown(cluster) -> None:
     leader = cluster[0]
     await leader.create("orders")
     async with door(leader.config.http) as end:
@@ -419,7 +417,7 @@ async def test_an_append_without_a_majority_is_unknown_in_time(cluster) -> None:
     assert (problem["code"], problem["side_effect"]) == ("outcome_unknown", "maybe")
 
 
-async def test_the_metrics_count_the_door_for_itself(node) -> None:
+async def test_metrics_count_framed_requests_separately(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()

@@ -33,7 +33,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
         yield log
 
 
-async def test_a_consumer_goes_on_where_the_last_one_committed(log: AsyncClient) -> None:
+async def test_consumer_resumes_from_the_last_commit(log: AsyncClient) -> None:
     assert await log.committed_offset("billing", "orders") is None
     with pytest.raises(UnknownGroup):
         await log.group("billing")
@@ -88,7 +88,7 @@ async def test_read_write_and_commit_happen_together(log: AsyncClient) -> None:
     assert (await log.stream("orders")).high_watermark == 4
 
 
-async def test_a_key_of_ones_own_makes_repeats_safe(log: AsyncClient) -> None:
+async def test_explicit_idempotency_key_makes_retries_safe(log: AsyncClient) -> None:
     appends = [TxAppend("invoices", "x")]
     first = await log.transact(appends, idempotency_key="k")
     again = await log.transact(appends, idempotency_key="k")
@@ -97,7 +97,9 @@ async def test_a_key_of_ones_own_makes_repeats_safe(log: AsyncClient) -> None:
         await log.transact([TxAppend("invoices", "y")], idempotency_key="k")
 
 
-async def test_a_lost_answer_leads_to_the_first_receipts(node, log: AsyncClient) -> None:
+async def test_retry_after_a_lost_response_returns_the_original_receipts(
+    node, log: AsyncClient
+) -> None:
     async with (
         LossyProxy(node.config.http, b"POST /v1/tx", lose=2) as proxy,
         AsyncClient([proxy.url]) as far,
@@ -107,7 +109,7 @@ async def test_a_lost_answer_leads_to_the_first_receipts(node, log: AsyncClient)
     assert (await log.stream("invoices")).high_watermark == 1
 
 
-async def test_a_lost_answer_to_a_commit_is_asked_for_again(node, log: AsyncClient) -> None:
+async def test_commit_is_retried_after_a_lost_response(node, log: AsyncClient) -> None:
     lease = await log.lease("billing", "orders")
     async with (
         LossyProxy(node.config.http, b"PUT /v1/groups", lose=2) as proxy,

@@ -30,7 +30,7 @@ async def orders(node):
     return node
 
 
-async def test_http_has_all_of_them(orders) -> None:
+async def test_http_returns_the_full_header_list(orders) -> None:
     (record,) = (await orders.read("orders"))["records"]
     assert (record["headers"], record["header_list"]) == (SHOWN, IN_JSON)
     url, in_msgpack = orders.url("/v1/streams/orders/records"), {"Accept": "application/msgpack"}
@@ -39,7 +39,7 @@ async def test_http_has_all_of_them(orders) -> None:
     assert page["records"][0]["header_list"] == [list(pair) for pair in PAIRS]
 
 
-async def test_http_takes_what_it_answers(orders) -> None:
+async def test_http_accepts_the_header_list_it_returns(orders) -> None:
     (record,) = (await orders.read("orders"))["records"]
     del record["offset"]
     path, in_msgpack = "/v1/streams/orders/records", {"Content-Type": "application/msgpack"}
@@ -78,7 +78,7 @@ async def test_python_reads_copies_and_sends_them(orders) -> None:
         assert [record.headers for record in records] == [SHOWN] * 5
 
 
-async def test_a_copy_whose_headers_were_changed_has_these(orders) -> None:
+async def test_copied_record_uses_its_modified_headers(orders) -> None:
     async with AsyncClient([orders.config.http_url]) as log:
         (record,) = await log.read("orders")
         headers = {name: text for name, text in record.headers.items() if name != "id"}
@@ -88,7 +88,7 @@ async def test_a_copy_whose_headers_were_changed_has_these(orders) -> None:
             await log.produce("orders", Record(b"v", headers={"a": "1"}, header_list=PAIRS))
 
 
-async def test_lines_of_json_have_them(orders) -> None:
+async def test_json_lines_carry_the_header_list(orders) -> None:
     await orders.create("copy")
     url = orders.config.http_url
     lines = (await cute_here("export", "orders", "--server", url)).stdout
@@ -98,7 +98,7 @@ async def test_lines_of_json_have_them(orders) -> None:
     assert (await cute_here("export", "copy", "--server", url)).stdout == lines
 
 
-async def test_dead_letters_and_kafkas_clients_get_them(orders) -> None:
+async def test_dead_letters_and_kafka_clients_get_the_header_list(orders) -> None:
     await orders.create("dead")
     async with AsyncClient([orders.config.http_url]) as log:
         async with log.work("orders", group="g", attempts=1, dead_letters="dead") as jobs:

@@ -125,7 +125,7 @@ async def test_the_condition_is_a_parameter(orders) -> None:
     assert problem["field"] == "if_offset"
 
 
-async def test_a_repeat_in_any_form_is_a_repeat(orders) -> None:
+async def test_duplicate_is_detected_in_any_encoding(orders) -> None:
     """JSON first, then batches of each codec: the records are what counts."""
     producer = await orders.call("POST", "/v1/producers", status=200, json={})
     value = "apples " * 40
@@ -138,13 +138,13 @@ async def test_a_repeat_in_any_form_is_a_repeat(orders) -> None:
     await orders.refused("POST", RECORDS, "idempotency_conflict", data=other, headers=RAW)
 
 
-async def test_an_idempotency_key_goes_with_a_batch(orders) -> None:
+async def test_idempotency_key_applies_to_a_batch(orders) -> None:
     first = await post(orders, sent(), **{"Idempotency-Key": "k"})
     again = await post(orders, sent(codec="zstd"), **{"Idempotency-Key": "k"})
     assert again == first | {"duplicate": True}
 
 
-async def test_a_stream_compresses_a_batch_that_came_as_it_is(orders) -> None:
+async def test_stream_compresses_an_uncompressed_batch(orders) -> None:
     change = {"config": {"compression.type": "zstd"}}
     await orders.call("PATCH", "/v1/streams/orders", status=200, json=change)
     for codec in ("none", "lz4"):
@@ -245,7 +245,7 @@ HOSTILE: dict[str, tuple[Callable[[], bytes], str]] = {
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-async def test_a_batch_that_is_wrong_in_any_way_is_refused_and_told_why(orders, name: str) -> None:
+async def test_invalid_batch_is_refused_with_the_reason(orders, name: str) -> None:
     build, field = HOSTILE[name]
     problem = await orders.refused("POST", RECORDS, "invalid_request", data=build(), headers=RAW)
     assert problem["field"] == field, problem["detail"]
@@ -253,7 +253,7 @@ async def test_a_batch_that_is_wrong_in_any_way_is_refused_and_told_why(orders, 
     assert orders.context.bodies.taken == 0
 
 
-async def test_limits_hold_for_what_a_batch_unpacks_to(orders) -> None:
+async def test_limits_apply_to_the_decompressed_batch_size(orders) -> None:
     large = sent([Record(bytes(2 << 20))], "zstd")
     problem = await orders.refused("POST", RECORDS, "record_too_large", data=large, headers=RAW)
     assert problem["limit_bytes"] == 1 << 20
@@ -264,7 +264,7 @@ async def test_limits_hold_for_what_a_batch_unpacks_to(orders) -> None:
         assert problem["limit_bytes"] == 4 << 20
 
 
-async def test_a_large_batch_is_looked_into_on_another_thread(orders, monkeypatch) -> None:
+async def test_large_batch_is_validated_on_another_thread(orders, monkeypatch) -> None:
     monkeypatch.setattr(sent_batch, "INLINE_BYTES_MAX", 100)
     await asyncio.gather(*(post(orders, sent(codec=codec)) for codec in CODECS))
     assert len((await orders.read("orders"))["records"]) == 12
@@ -279,7 +279,7 @@ async def test_only_appends_take_batches(node) -> None:
 # ---- read
 
 
-async def test_stored_batches_come_as_they_are_with_the_facts_in_headers(orders) -> None:
+async def test_stored_batches_are_returned_unchanged_with_metadata_in_headers(orders) -> None:
     for codec in CODECS:
         await post(orders, sent(codec=codec))
 
@@ -312,7 +312,7 @@ async def test_stored_batches_come_as_they_are_with_the_facts_in_headers(orders)
         ("?offset=4&until=4", 4, 4, []),
     ],
 )
-async def test_an_answer_is_whole_batches_and_says_which_records_are_meant(
+async def test_response_has_whole_batches_and_the_requested_range(
     orders, query: str, first: int, next_offset: int, bases: list[int]
 ) -> None:
     for _ in range(3):
@@ -335,7 +335,9 @@ async def test_a_read_of_batches_waits_for_one(orders) -> None:
 
 
 @pytest.mark.parametrize(("query", "field"), [("?key=c7", "key"), ("?order=desc", "order")])
-async def test_what_does_not_go_with_batches_is_refused(orders, query: str, field: str) -> None:
+async def test_options_incompatible_with_batches_are_refused(
+    orders, query: str, field: str
+) -> None:
     accept = {"Accept": f"{BATCH}, application/json;q=0.5"}
     problem = await orders.refused("GET", RECORDS + query, "invalid_request", headers=accept)
     assert problem["field"] == field
@@ -351,13 +353,15 @@ async def test_what_does_not_go_with_batches_is_refused(orders, query: str, fiel
         (f"{BATCH.upper()}", BATCH),
     ],
 )
-async def test_accept_decides(orders, accept: str, content_type: str) -> None:
+async def test_accept_header_selects_the_response_format(
+    orders, accept: str, content_type: str
+) -> None:
     headers = {"Accept": accept}
     async with orders.http.get(orders.url(RECORDS), headers=headers) as response:
         assert response.content_type == content_type
 
 
-async def test_refusals_are_problems_whatever_is_accepted(orders) -> None:
+async def test_errors_are_problem_documents_for_any_accept_header(orders) -> None:
     path = RECORDS + "?offset=9"
     problem = await orders.refused("GET", path, "beyond_high_watermark", headers={"Accept": BATCH})
     assert problem["high_watermark"] == 0

@@ -48,7 +48,7 @@ async def compacted(start_node: Any) -> Any:
     return node
 
 
-async def test_reads_go_over_holes(start_node) -> None:
+async def test_reads_skip_compacted_offsets(start_node) -> None:
     node = await compacted(start_node)
     every = await node.read("state")
     offsets = [record["offset"] for record in every["records"]]
@@ -76,7 +76,7 @@ async def test_reads_go_over_holes(start_node) -> None:
     assert (await node.read("state", offset=3, order="desc"))["records"] == []
 
 
-async def test_a_stream_of_events_goes_over_holes_without_a_gap(start_node) -> None:
+async def test_event_stream_skips_compacted_offsets_without_a_gap(start_node) -> None:
     node = await compacted(start_node)
     before = await offsets_of(node)
     headers = {"Accept": "application/x-ndjson"}
@@ -89,7 +89,7 @@ async def test_a_stream_of_events_goes_over_holes_without_a_gap(start_node) -> N
     assert await offsets_of(node) <= set(offsets) <= before
 
 
-async def test_a_kafka_client_goes_over_holes(start_node) -> None:
+async def test_kafka_client_skips_compacted_offsets(start_node) -> None:
     node = await compacted(start_node)
     before, found = await offsets_of(node), set[int]()
     address = ":".join(map(str, node.config.http))
@@ -107,7 +107,7 @@ async def offsets_of(node: Any) -> set[int]:
     return {record["offset"] for record in (await node.read("state"))["records"]}
 
 
-async def test_a_compacted_stream_wants_keys(start_node) -> None:
+async def test_compacted_stream_requires_keys(start_node) -> None:
     node = await start_node()
     await node.create("state", **CONFIG)
     body = {"records": [{"key": "a", "value": "b"}, {"value": "c"}]}
@@ -128,7 +128,7 @@ async def test_an_immutable_stream_keeps_everything(start_node) -> None:
     assert len((await node.read("state"))["records"]) == 1
 
 
-async def test_what_contradicts_itself_is_refused(start_node) -> None:
+async def test_contradictory_settings_are_refused(start_node) -> None:
     node = await start_node()
     for config in ({"retention.ms": 5}, {"cleanup.policy": "compact"}):
         both = {"config": {"immutable": True, **config}}

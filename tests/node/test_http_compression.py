@@ -19,7 +19,7 @@ def codecs(node, stream: str = "orders") -> list[int]:
 
 
 @pytest.mark.parametrize("name", ["zstd", "lz4"])
-async def test_a_stream_compresses_what_arrives_and_shows_it_as_it_was(node, name: str) -> None:
+async def test_stream_compresses_appends_transparently(node, name: str) -> None:
     await node.create("plain")
     await node.create("orders", **{"compression.type": name})
 
@@ -34,7 +34,7 @@ async def test_a_stream_compresses_what_arrives_and_shows_it_as_it_was(node, nam
     assert receipts[0].keys() == receipts[1].keys()
 
 
-async def test_what_does_not_shrink_stays_as_it_is(node) -> None:
+async def test_incompressible_batch_is_stored_uncompressed(node) -> None:
     await node.create("orders", **{"compression.type": "zstd"})
     await node.append("orders", "small")
     assert codecs(node) == [CODEC_NONE]
@@ -55,7 +55,7 @@ async def test_an_altered_setting_holds_for_new_batches(node) -> None:
 
 
 @pytest.mark.parametrize("by", ["key", "producer"])
-async def test_a_repeat_under_another_setting_is_a_repeat(node, by: str) -> None:
+async def test_duplicate_is_detected_after_a_compression_change(node, by: str) -> None:
     await node.create("orders")
     body = {"records": [{"value": TEXT}]}
     options = {"headers": {"Idempotency-Key": "k"}} if by == "key" else {}
@@ -91,7 +91,7 @@ async def test_a_large_body_is_compressed_on_another_thread(node, monkeypatch) -
     assert (await node.read("orders"))["records"][0]["value"] == TEXT * 10
 
 
-async def test_a_page_is_as_large_as_what_its_batches_stand_for(node) -> None:
+async def test_page_size_counts_decompressed_bytes(node) -> None:
     """Some KB may hold a GiB: `max_bytes` counts what they unpack to, and so does the budget."""
     await node.create("orders", **{"compression.type": "zstd"})
     for _ in range(4):
@@ -105,7 +105,7 @@ async def test_a_page_is_as_large_as_what_its_batches_stand_for(node) -> None:
     assert node.context.answers.taken == 0
 
 
-async def test_what_batches_unpack_to_counts_among_the_answers(node) -> None:
+async def test_decompressed_bytes_count_against_the_response_budget(node) -> None:
     await node.create("orders", **{"compression.type": "zstd"})
     await node.append("orders", "a" * 200_000)
     taken = node.config.answers_bytes_max - 100_000
@@ -116,7 +116,7 @@ async def test_what_batches_unpack_to_counts_among_the_answers(node) -> None:
     assert node.context.answers.taken == 0
 
 
-async def test_events_show_what_is_compressed(node) -> None:
+async def test_event_stream_delivers_compressed_records(node) -> None:
     await node.create("orders", **{"compression.type": "lz4"})
     await node.append("orders", TEXT, TEXT)
     headers = {"Accept": "application/x-ndjson"}

@@ -33,7 +33,7 @@ async def count(node, stream: str) -> int:
     return len(page["records"])
 
 
-async def test_a_key_that_is_unchanged_since_it_was_read(node) -> None:
+async def test_unchanged_condition_holds_until_the_key_is_written(node) -> None:
     await node.create("orders")
     assert await append(node, unchanged("a", -1)) == 0
     problem = await node.refused("POST", RECORDS, "condition_failed", json=unchanged("a", -1))
@@ -61,7 +61,7 @@ async def test_a_deleted_key_has_changed(node) -> None:
 
 
 @pytest.mark.parametrize("kind", ["btree", "bloom"])
-async def test_nothing_that_an_index_would_find(node, kind: str) -> None:
+async def test_no_match_condition_holds_while_the_index_finds_nothing(node, kind: str) -> None:
     await node.create("orders")
     await node.call("PUT", INDEX, status=201, json={"kind": kind, "on": "value:/user"})
 
@@ -76,7 +76,7 @@ async def test_nothing_that_an_index_would_find(node, kind: str) -> None:
     assert await append(node, of_user("ann", 0)) == 2
 
 
-async def test_a_text_that_looks_like_a_number(node) -> None:
+async def test_condition_matches_number_like_text(node) -> None:
     await node.create("orders")
     await node.call("PUT", INDEX, status=201, json={"kind": "btree", "on": "value:/user"})
     condition = {"index": "user", "eq": "4711", "after": -1, "type": "text"}
@@ -101,7 +101,7 @@ async def test_all_conditions_have_to_hold(node) -> None:
     await append(node, both | {"if": both["if"] | {"offset": 1}})
 
 
-async def test_of_many_at_once_one_gets_the_key(cluster) -> None:
+async def test_one_of_many_concurrent_appends_wins_the_key(cluster) -> None:
     leader, *_ = cluster
     await leader.create("orders")
 
@@ -119,7 +119,7 @@ async def test_of_many_at_once_one_gets_the_key(cluster) -> None:
     assert await count(leader, "orders") == 31
 
 
-async def test_a_repeat_answers_the_first_receipt(node) -> None:
+async def test_duplicate_returns_the_original_receipt(node) -> None:
     await node.create("orders")
     sent, key = unchanged("a", -1), {"Idempotency-Key": "once"}
     first = await node.call("POST", RECORDS, status=200, json=sent, headers=key)
@@ -141,7 +141,7 @@ async def test_a_transaction_is_done_if_all_of_its_conditions_hold(node) -> None
     assert await count(node, "audit") == 1
 
 
-async def test_what_was_trimmed_away_is_not_known(node) -> None:
+async def test_condition_on_trimmed_offsets_is_refused(node) -> None:
     await node.create("orders")
     for number in range(3):
         await append(node, {"records": [{"key": str(number), "value": "v"}]})
@@ -172,13 +172,13 @@ async def test_bad_conditions_are_named(node, condition: dict[str, Any], field: 
     assert problem["field"].startswith(field)
 
 
-async def test_an_index_that_is_not_there(node) -> None:
+async def test_condition_on_a_missing_index_is_refused(node) -> None:
     await node.create("orders")
     sent = body("a", no_match={"index": "nope", "eq": "a", "after": -1})
     await node.refused("POST", RECORDS, "unknown_index", json=sent)
 
 
-async def test_what_is_ruled_out_already_costs_no_entry(node, monkeypatch) -> None:
+async def test_early_refusal_logs_no_entry(node, monkeypatch) -> None:
     await node.create("orders")
     await node.call("PUT", INDEX, status=201, json={"kind": "btree", "on": "key"})
     first, once = body("a", offset=0), {"Idempotency-Key": "once"}
@@ -199,7 +199,7 @@ async def test_what_is_ruled_out_already_costs_no_entry(node, monkeypatch) -> No
     assert [each for each in applied if isinstance(each, AppendBatch)]
 
 
-async def test_a_leader_that_nobody_confirms_refuses_no_offset(cluster) -> None:
+async def test_unconfirmed_leader_refuses_no_offset_condition(cluster) -> None:
     """The others may have elected a leader, and made the stream anew."""
     leader, *others = cluster
     await leader.create("orders")

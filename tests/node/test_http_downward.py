@@ -58,7 +58,7 @@ async def test_the_newest_come_first(orders) -> None:
         ({"timestamp": 0, "offset": 5, "until": 3}, [4, 3], 3),
     ],
 )
-async def test_a_range_is_what_it_is_upward_turned_around(
+async def test_descending_range_is_the_reverse_of_the_ascending_one(
     orders, query: dict[str, int], expected: list[int], next_offset: int
 ) -> None:
     page = await down(orders, **query)
@@ -79,7 +79,7 @@ async def test_an_empty_stream_has_nothing_below(node) -> None:
     assert (page["records"], page["next_offset"], page["why"]) == ([], 0, "start_of_log")
 
 
-async def test_a_key_is_looked_for_downward(node) -> None:
+async def test_descending_read_filters_by_key(node) -> None:
     await node.create("orders")
     for first in range(0, 30, 3):
         records = [{"value": str(n), "key": f"c{n % 5}"} for n in range(first, first + 3)]
@@ -90,7 +90,7 @@ async def test_a_key_is_looked_for_downward(node) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_going_on_at_next_offset_shows_each_record_once(node, seed: int) -> None:
+async def test_paging_by_next_offset_returns_each_record_once(node, seed: int) -> None:
     rng = random.Random(seed)
     await node.create("orders", **{"compression.type": rng.choice(("none", "zstd"))})
     for _ in range(30):
@@ -111,7 +111,7 @@ async def test_going_on_at_next_offset_shows_each_record_once(node, seed: int) -
         assert node.context.answers.taken == 0
 
 
-async def test_a_trimmed_log_ends_where_it_begins(orders) -> None:
+async def test_descending_read_ends_at_the_log_start(orders) -> None:
     await orders.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 6})
     page = await down(orders, until=2)
     assert offsets(page) == [9, 8, 7, 6]
@@ -135,13 +135,13 @@ async def test_an_offset_that_does_not_exist_yet_is_refused(orders) -> None:
         ("limit=1", "application/x-ndjson", "order"),
     ],
 )
-async def test_what_makes_no_sense_downward_is_refused(orders, query, accept, field) -> None:
+async def test_invalid_descending_options_are_refused(orders, query, accept, field) -> None:
     path = f"{RECORDS}?order=desc&{query}"
     problem = await orders.refused("GET", path, "invalid_request", headers={"Accept": accept})
     assert problem["field"] == field
 
 
-async def test_msgpack_goes_downward_too(orders) -> None:
+async def test_descending_read_supports_msgpack(orders) -> None:
     path = f"{RECORDS}?order=desc&limit=2"
     headers = {"Accept": "application/msgpack"}
     async with orders.http.get(orders.url(path), headers=headers) as response:
@@ -149,7 +149,7 @@ async def test_msgpack_goes_downward_too(orders) -> None:
     assert [record["value"] for record in page["records"]] == [b"j", b"i"]
 
 
-async def test_a_follower_goes_downward_from_what_it_knows(cluster) -> None:
+async def test_follower_reads_descending_from_its_local_end(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")
     receipt = await leader.append("orders", "a", "b")
@@ -157,7 +157,7 @@ async def test_a_follower_goes_downward_from_what_it_knows(cluster) -> None:
     assert offsets(page) == [1, 0]
 
 
-async def test_a_long_way_down_takes_few_reads(node, monkeypatch) -> None:
+async def test_long_descending_read_takes_few_reads(node, monkeypatch) -> None:
     """Batches of one record each, in strides."""
     await node.create("orders")
     for number in range(150):

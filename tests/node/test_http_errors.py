@@ -19,7 +19,7 @@ async def alone(bare_node):
 
 
 @pytest.mark.parametrize("path", ["/nowhere", "/v1", "/v1/streams/orders/record", "/v1/streams/"])
-async def test_an_address_nobody_has_is_not_found(node, path) -> None:
+async def test_unknown_path_is_not_found(node, path) -> None:
     await node.refused("GET", path, "not_found")
 
 
@@ -32,7 +32,7 @@ async def test_an_address_nobody_has_is_not_found(node, path) -> None:
         ("OPTIONS", "/v1/cluster", "GET"),
     ],
 )
-async def test_a_method_nobody_takes_names_those_that_are(node, method, path, allowed) -> None:
+async def test_unsupported_method_lists_the_allowed_ones(node, method, path, allowed) -> None:
     async with node.http.request(method, node.url(path)) as response:
         assert response.status == 405
         assert response.headers["Allow"] == allowed
@@ -72,7 +72,7 @@ async def test_a_compressed_body_is_refused(node) -> None:
     assert problem["field"] == "Content-Encoding"
 
 
-async def test_an_empty_body_is_no_append(node) -> None:
+async def test_empty_append_body_is_refused(node) -> None:
     problem = await node.refused("POST", RECORDS, "invalid_request", data=b"")
     assert problem["field"] == "body"
 
@@ -89,7 +89,7 @@ async def test_unknown_fields_and_parameters_of_every_write_are_refused(node) ->
         assert problem["nearest"] == "timeout_ms"
 
 
-async def test_a_request_id_is_kept_if_it_is_decent(node) -> None:
+async def test_valid_request_id_is_kept(node) -> None:
     for given, kept in (("my-7", True), ("x" * 65, False), ("a b", False)):
         headers = {"Cute-Request-Id": given}
         async with node.http.get(node.url("/livez"), headers=headers) as response:
@@ -130,13 +130,13 @@ async def test_without_a_leader_nothing_is_ready(alone) -> None:
     await alone.refused("GET", RECORDS, "not_ready")
 
 
-async def test_without_a_leader_the_cluster_can_be_looked_at(alone) -> None:
+async def test_cluster_status_is_available_without_a_leader(alone) -> None:
     status = await alone.call("GET", "/v1/cluster", status=200)
     assert status["leader"] is None
     assert [member["id"] for member in status["nodes"]] == ["n1", "n2", "n3"]
 
 
-async def test_an_index_that_never_comes_is_not_caught_up(node, monkeypatch) -> None:
+async def test_unreached_index_is_refused_as_not_caught_up(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 0.05)
     await node.create("orders")
     problem = await node.refused("GET", f"{RECORDS}?after=1000000", "not_caught_up")
@@ -172,7 +172,7 @@ async def test_a_page_that_is_damaged_on_disk_is_refused_and_logged(
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: x\r\n\r\n",
     ],
 )
-async def test_what_is_no_http_gets_a_problem_too(node, raw, caplog) -> None:
+async def test_malformed_http_gets_a_problem_response(node, raw, caplog) -> None:
     status, headers, body = await talk(node, raw)
     assert status == 400
     assert headers["content-type"] == "application/problem+json"
@@ -207,14 +207,14 @@ async def test_expect_is_met_before_the_body_is_sent(node) -> None:
     writer.close()
 
 
-async def test_an_expectation_nobody_meets_is_refused(node) -> None:
+async def test_unsupported_expect_header_is_refused(node) -> None:
     problem = await node.refused(
         "POST", RECORDS, "invalid_request", json=ONE, headers={"Expect": "tea"}
     )
     assert problem["field"] == "Expect"
 
 
-async def test_errors_are_json_also_for_who_prefers_msgpack(node) -> None:
+async def test_errors_are_json_even_when_msgpack_is_preferred(node) -> None:
     headers = {"Accept": "application/msgpack"}
     async with node.http.get(node.url(RECORDS), headers=headers) as response:
         assert response.content_type == "application/problem+json"

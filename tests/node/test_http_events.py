@@ -126,7 +126,7 @@ async def idle(node) -> None:
 
 
 @pytest.mark.parametrize("accept", [SSE, LINES])
-async def test_a_stream_sends_what_is_there_and_what_comes(orders, accept) -> None:
+async def test_event_stream_sends_existing_and_new_records(orders, accept) -> None:
     await orders.append("orders", "a", "b")
     async with follow(orders, accept=accept) as events:
         assert await events.next() == ("heartbeat", {"high_watermark": 2, "scanned_to": 0}, None)
@@ -151,7 +151,7 @@ async def test_bytes_and_line_breaks_come_as_in_a_page(orders) -> None:
     "accept",
     ["text/event-stream, */*;q=0.1", "application/json;q=0.5, text/event-stream", SSE.upper()],
 )
-async def test_who_prefers_a_stream_gets_one(orders, accept) -> None:
+async def test_accept_preferring_events_gets_an_event_stream(orders, accept) -> None:
     async with orders.http.get(orders.url(f"{RECORDS}?until=0"), headers={"Accept": accept}) as r:
         assert (r.status, r.content_type, r.headers["Cute-Node"]) == (200, SSE, "n1")
 
@@ -159,7 +159,7 @@ async def test_who_prefers_a_stream_gets_one(orders, accept) -> None:
 @pytest.mark.parametrize(
     "accept", ["application/json, text/event-stream", "text/event-stream;q=0", "*/*"]
 )
-async def test_who_takes_json_as_well_gets_a_page(orders, accept) -> None:
+async def test_accept_that_also_allows_json_gets_a_page(orders, accept) -> None:
     page = await orders.call("GET", RECORDS, status=200, headers={"Accept": accept})
     assert page["why"] == "end_of_log"
 
@@ -178,7 +178,7 @@ async def test_who_takes_json_as_well_gets_a_page(orders, accept) -> None:
         ({"max_bytes": 1}, [0, 1, 2, 3]),
     ],
 )
-async def test_a_stream_takes_a_pages_parameters(orders, query, found) -> None:
+async def test_event_stream_accepts_page_parameters(orders, query, found) -> None:
     records = [{"key": f"k{n % 2}", "value": "a", "timestamp": 100 * (n + 1)} for n in range(4)]
     await orders.call("POST", RECORDS, status=200, json={"records": records})
     async with follow(orders, **({"until": 4} | query)) as events:
@@ -193,7 +193,7 @@ async def test_a_stream_has_no_limit_of_its_own(orders) -> None:
         assert offsets(await events.rest()) == list(range(12_000))
 
 
-async def test_a_stream_goes_on_behind_the_last_event_id(orders) -> None:
+async def test_event_stream_resumes_after_the_last_event_id(orders) -> None:
     await orders.append("orders", *"abcd")
     seen = {"Last-Event-ID": "1"}
     for query in ({}, {"offset": 0}, {"offset": 99}, {"timestamp": 0}):
@@ -202,7 +202,7 @@ async def test_a_stream_goes_on_behind_the_last_event_id(orders) -> None:
 
 
 @pytest.mark.parametrize("given", ["x", "-1", "", "1.0", "9" * 30])
-async def test_a_last_event_id_that_is_no_offset_is_refused(orders, given) -> None:
+async def test_invalid_last_event_id_is_refused(orders, given) -> None:
     headers = {"Accept": SSE, "Last-Event-ID": given}
     problem = await orders.refused("GET", RECORDS, "invalid_request", headers=headers)
     assert problem["field"] == "Last-Event-ID"
@@ -279,7 +279,7 @@ async def test_a_deleted_stream_ends_with_its_problem(orders) -> None:
     await idle(orders)
 
 
-async def test_another_stream_of_the_same_name_is_not_followed(orders) -> None:
+async def test_recreated_stream_is_not_followed(orders) -> None:
     """It is made before the reader looks again, and is longer than what the reader has."""
     await orders.append("orders", "x" * 1_000_000)
     async with follow(orders) as events:
@@ -305,7 +305,7 @@ async def test_another_stream_of_the_same_name_is_not_followed(orders) -> None:
         (f"{RECORDS}?consistency=bounded", "invalid_request"),
     ],
 )
-async def test_what_fails_before_the_first_byte_is_a_problem(
+async def test_failure_before_the_first_byte_is_a_problem_response(
     orders, monkeypatch, path, code
 ) -> None:
     monkeypatch.setattr("cute_logger.node.http.request.LEVEL_TIMEOUT_S", 0.05)
@@ -323,7 +323,7 @@ async def test_open_streams_count_as_reads_that_wait(start_node) -> None:
     await idle(node)
 
 
-async def test_a_stream_waits_while_too_many_answers_are_under_way(orders) -> None:
+async def test_event_stream_waits_while_too_many_responses_are_in_flight(orders) -> None:
     room = orders.config.answers_bytes_max
     orders.context.answers.take(room)
     async with follow(orders) as events:
@@ -338,7 +338,7 @@ def held_pages() -> list[Page]:
     return [each for each in gc.get_objects() if isinstance(each, Page)]
 
 
-async def test_whoever_waits_holds_no_records(orders) -> None:
+async def test_waiting_event_stream_holds_no_records(orders) -> None:
     await orders.append("orders", "a")
     async with follow(orders) as events:
         await events.records(1)
@@ -360,7 +360,9 @@ async def test_a_stopping_node_ends_its_streams_without_an_error(orders) -> None
 
 
 @pytest.mark.parametrize("size", [1, 1_000_000])
-async def test_a_client_that_goes_ends_its_stream_and_is_no_error(orders, caplog, size) -> None:
+async def test_client_disconnect_ends_its_event_stream_without_an_error(
+    orders, caplog, size
+) -> None:
     for _ in range(10):
         await orders.append("orders", "x" * size)
     async with follow(orders) as events:
@@ -370,7 +372,7 @@ async def test_a_client_that_goes_ends_its_stream_and_is_no_error(orders, caplog
     assert not errors(caplog)
 
 
-async def test_a_client_that_takes_nothing_is_cut_off(orders, monkeypatch, caplog) -> None:
+async def test_client_that_reads_nothing_is_disconnected(orders, monkeypatch, caplog) -> None:
     monkeypatch.setattr("cute_logger.node.http.answers.WRITE_TIMEOUT_S", 0.2)
     for _ in range(24):
         await orders.append("orders", "x" * 1_000_000)

@@ -10,7 +10,7 @@ RECORDS = "/v1/streams/orders/records"
 ONE = {"records": [{"value": "a"}]}
 
 
-async def test_a_follower_passes_appends_on_to_the_leader(cluster) -> None:
+async def test_follower_forwards_appends_to_the_leader(cluster) -> None:
     leader, follower, _ = cluster
     await follower.create("orders")
     async with follower.http.post(follower.url(RECORDS), json=ONE) as response:
@@ -21,7 +21,7 @@ async def test_a_follower_passes_appends_on_to_the_leader(cluster) -> None:
     assert (await leader.read("orders"))["high_watermark"] == 1
 
 
-async def test_what_names_the_whole_address_is_passed_on(cluster) -> None:
+async def test_absolute_form_request_is_forwarded(cluster) -> None:
     """As clients behind a proxy write it."""
     leader, follower, _ = cluster
     url, proxy = leader.url("/v1/streams/orders"), follower.config.http_url
@@ -30,7 +30,7 @@ async def test_what_names_the_whole_address_is_passed_on(cluster) -> None:
         assert response.headers["Cute-Node"] == leader.config.id
 
 
-async def test_msgpack_is_passed_on_as_it_is(cluster) -> None:
+async def test_msgpack_is_forwarded_unchanged(cluster) -> None:
     _, follower, _ = cluster
     await follower.create("orders")
     headers = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -39,7 +39,7 @@ async def test_msgpack_is_passed_on_as_it_is(cluster) -> None:
         assert msgspec.msgpack.decode(await response.read())["count"] == 1
 
 
-async def test_a_large_body_is_passed_on_whole(cluster) -> None:
+async def test_large_body_is_forwarded_in_full(cluster) -> None:
     leader, follower, _ = cluster
     await follower.create("orders")
     body = json.dumps({"records": [{"value": "x" * 1_000_000}] * 4}).encode()
@@ -86,7 +86,7 @@ async def test_a_redirect_can_be_followed(cluster) -> None:
     assert answer["count"] == 1
 
 
-async def test_a_request_is_passed_on_once_only(cluster) -> None:
+async def test_request_is_forwarded_only_once(cluster) -> None:
     _, follower, _ = cluster
     await follower.refused("POST", RECORDS, "no_leader", json=ONE, headers={"Cute-Forwarded": "n9"})
 
@@ -108,7 +108,7 @@ async def test_a_leader_that_cannot_be_reached_means_refused(cluster) -> None:
     assert leader.replica.reads.stream("orders").high_watermark == 0
 
 
-async def test_an_answer_that_is_lost_means_unknown_and_nothing_is_sent_twice(cluster) -> None:
+async def test_lost_response_is_an_unknown_outcome_and_is_not_resent(cluster) -> None:
     leader, follower, _ = cluster
     await leader.server.close()
     heard: list[bytes] = []
@@ -188,7 +188,7 @@ async def test_a_session_token_makes_a_follower_wait_for_it(cluster) -> None:
             assert page["index"] >= receipt["index"]
 
 
-async def test_a_stream_made_elsewhere_a_moment_ago_is_not_denied(cluster) -> None:
+async def test_stream_just_created_on_another_node_is_found(cluster) -> None:
     leader, *followers = cluster
     for number in range(5):
         await leader.create(f"s{number}")
@@ -196,7 +196,7 @@ async def test_a_stream_made_elsewhere_a_moment_ago_is_not_denied(cluster) -> No
             await follower.call("GET", f"/v1/streams/s{number}", status=200)
 
 
-async def test_a_follower_knows_what_became_of_a_key(cluster) -> None:
+async def test_follower_can_look_up_an_idempotency_key(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")
     receipt = await leader.append("orders", "a", headers={"Idempotency-Key": "order-7"})
@@ -237,7 +237,7 @@ async def hand_over(node, target: str) -> None:
     assert status == 200, text
 
 
-async def test_appends_while_leadership_moves_are_acknowledged_or_honestly_not(cluster) -> None:
+async def test_appends_during_leadership_transfer_report_accurate_outcomes(cluster) -> None:
     leader, follower, other = cluster
     await leader.create("orders")
     statuses: list[int] = []

@@ -65,7 +65,7 @@ async def test_groups_are_listed_with_their_streams(orders) -> None:
     assert [each["name"] for each in listed["groups"]] == ["billing"]
 
 
-async def test_what_is_unknown_is_named(orders) -> None:
+async def test_not_found_error_names_the_unknown_resource(orders) -> None:
     await orders.refused("GET", OFFSET, "unknown_group")
     await orders.refused("GET", GROUP, "unknown_group")
     await orders.refused("DELETE", GROUP, "unknown_group")
@@ -96,7 +96,7 @@ async def test_a_committed_offset_outlives_a_trim_and_a_restart(orders) -> None:
     assert (found["offset"], found["log_start_offset"], found["lag"]) == (2, 4, 3)
 
 
-async def test_an_offset_goes_with_its_stream(orders) -> None:
+async def test_offset_is_deleted_with_its_stream(orders) -> None:
     await commit(orders, 2)
     await orders.call("DELETE", "/v1/streams/orders", status=204)
     await orders.create("orders")
@@ -134,7 +134,7 @@ async def take_over(node, member: str) -> dict[str, int]:
                     return await response.json()
 
 
-async def test_a_lease_is_renewed_and_given_back(orders) -> None:
+async def test_lease_is_renewed_and_released(orders) -> None:
     granted = await orders.call("POST", LEASE, status=200, json={"member": "m1"})
     renewed = await orders.call("POST", LEASE, status=200, json={"member": "m1", "ttl_ms": 1000})
     assert (renewed["lease"], renewed["expires_in_ms"]) == (granted["lease"], 1000)
@@ -171,17 +171,19 @@ async def test_a_group_is_deleted(orders) -> None:
         ("PUT", "/v1/groups/g/streams/%2e%2e/offset", {"offset": 1}, "stream"),
     ],
 )
-async def test_what_is_wrong_is_named(node, method, path, body, field) -> None:
+async def test_invalid_group_request_error_names_the_problem(
+    node, method, path, body, field
+) -> None:
     problem = await node.refused(method, path, "invalid_request", json=body)
     assert problem["field"] == field
 
 
-async def test_names_of_the_system_are_not_written(node) -> None:
+async def test_system_names_are_not_writable(node) -> None:
     path = "/v1/groups/_g/streams/orders/offset"
     await node.refused("PUT", path, "forbidden", json={"offset": 1})
 
 
-async def test_a_follower_passes_commits_and_leases_on_and_shows_them(cluster) -> None:
+async def test_follower_forwards_and_serves_commits_and_leases(cluster) -> None:
     leader, follower, other = cluster
     await leader.create("orders")
     await leader.append("orders", "a", "b")
@@ -198,7 +200,7 @@ async def test_a_follower_passes_commits_and_leases_on_and_shows_them(cluster) -
     assert done["appends"][0]["first_offset"] == 2
 
 
-async def test_a_group_made_elsewhere_a_moment_ago_is_not_denied(cluster) -> None:
+async def test_group_just_created_on_another_node_is_found(cluster) -> None:
     leader, *followers = cluster
     await leader.create("orders")
     for number in range(5):
@@ -245,7 +247,7 @@ async def test_a_lease_that_is_held_ends_with_its_client(cluster, through: int) 
     assert (await take_over(leader, "m2"))["member"] == "m2"
 
 
-async def test_who_only_lost_the_connection_keeps_the_lease(orders) -> None:
+async def test_connection_loss_alone_does_not_end_the_lease(orders) -> None:
     url = orders.url(f"{LEASE}?hold_ms=60000&timeout_ms=60000")
     body = {"member": "m1", "ttl_ms": 3_600_000}
     async with aiohttp.ClientSession() as http:
@@ -261,7 +263,7 @@ async def test_who_only_lost_the_connection_keeps_the_lease(orders) -> None:
         await asyncio.wait([first, second])
 
 
-async def test_who_comes_back_keeps_the_lease_though_nobody_watches_over_it(orders) -> None:
+async def test_reconnecting_client_keeps_an_unwatched_lease(orders) -> None:
     """As a consumer does when too many wait at its node."""
     url = orders.url(f"{LEASE}?hold_ms=60000&timeout_ms=60000")
     body = {"member": "m1", "ttl_ms": 3_600_000}
@@ -279,7 +281,7 @@ def group_names(node) -> list[str]:
     return list(node.replica.groups.names())
 
 
-async def test_a_long_list_of_groups_is_made_in_pieces(orders) -> None:
+async def test_long_group_list_is_built_in_chunks(orders) -> None:
     """A leader that answers nobody for half a second is taken for dead."""
     groups = orders.replica.groups
     names = [f"g{number:05}" for number in range(5_000)]

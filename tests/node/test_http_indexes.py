@@ -87,7 +87,7 @@ async def test_an_index_is_made_altered_listed_and_dropped(node) -> None:
     await node.refused("GET", f"{SEARCH}?index=by-key&eq=a", "unknown_index")
 
 
-async def test_what_makes_no_sense_is_refused(node) -> None:
+async def test_invalid_index_requests_are_refused(node) -> None:
     await node.create("orders")
     await put(node, "a", "value:/price")
     for path, body in (
@@ -174,7 +174,7 @@ async def test_a_cursor_belongs_to_its_search_and_definition(node) -> None:
     await node.refused("GET", f"{SEARCH}?index=key&eq=k1&cursor={cursor}", "invalid_request")
 
 
-async def test_a_term_is_of_the_type_that_is_named(node) -> None:
+async def test_search_term_has_the_declared_type(node) -> None:
     await node.create("orders")
     values = ['{"id": 4711}', '{"id": "4711"}', '{"id": null}', '{"id": "null"}']
     await append(node, [{"key": "4711", "value": value} for value in values])
@@ -201,7 +201,7 @@ async def test_a_term_is_of_the_type_that_is_named(node) -> None:
         assert problem["field"] == "type"
 
 
-async def test_a_bloom_index_answers_equality_alone(node) -> None:
+async def test_bloom_index_supports_only_equality(node) -> None:
     await node.create("orders", **SMALL)
     await put(node, "b", "value:/user", kind="bloom")
     for start in range(0, 60, 10):

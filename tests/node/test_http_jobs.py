@@ -55,7 +55,7 @@ async def test_workers_share_a_stream(jobs) -> None:
     ]
 
 
-async def test_what_is_open_is_listed(jobs) -> None:
+async def test_open_jobs_are_listed(jobs) -> None:
     await jobs.refused("GET", JOBS, "unknown_group")
     taken = await work(jobs, take=2, member="one")
     await work(jobs, failed=leased(taken, 1, delay_ms=60_000), done=leased(taken, 0))
@@ -71,7 +71,7 @@ async def test_what_is_open_is_listed(jobs) -> None:
     assert free == said | {"free_in_ms": 0}
 
 
-async def test_a_job_says_since_when_its_worker_has_it(jobs) -> None:
+async def test_job_reports_when_it_was_taken(jobs) -> None:
     before = time.time_ns() // 1_000_000
     taken = await work(jobs, take=1)
     since = [job["taken_at"] for job in (await jobs.call("GET", JOBS, status=200))["jobs"]]
@@ -81,7 +81,7 @@ async def test_a_job_says_since_when_its_worker_has_it(jobs) -> None:
     assert again == since
 
 
-async def test_jobs_are_taken_up_where_others_left_them(jobs) -> None:
+async def test_jobs_resume_from_an_existing_group_state(jobs) -> None:
     """All are done but the second and the sixth, whose time is yet to come."""
     later = {
         "value": "f",
@@ -107,7 +107,7 @@ async def test_jobs_are_taken_up_where_others_left_them(jobs) -> None:
     ]
 
 
-async def test_who_waits_gets_a_record_as_soon_as_there_is_one(jobs) -> None:
+async def test_waiting_worker_gets_a_record_immediately(jobs) -> None:
     taken = await work(jobs, take=9)
     for event in ("append", "return"):
         waiting = asyncio.create_task(work(jobs, take=9, wait_ms=60_000))
@@ -133,14 +133,14 @@ async def test_a_group_with_workers_that_wait_is_not_deleted(node) -> None:
     await node.call("DELETE", "/v1/groups/mailers", status=204)
 
 
-async def test_a_silent_workers_records_come_to_who_waits(jobs) -> None:
+async def test_silent_worker_jobs_go_to_a_waiting_worker(jobs) -> None:
     await work(jobs, take=9, ttl_ms=100)
     found = await work(jobs, take=9, wait_ms=60_000)
     assert values(found) == ["a", "b", "c", "d", "e"]
     assert {job["attempt"] for job in found["jobs"]} == {2}
 
 
-async def test_who_waited_before_gets_what_a_silent_worker_took(jobs) -> None:
+async def test_already_waiting_worker_gets_the_jobs_of_a_silent_worker(jobs) -> None:
     taken = await work(jobs, take=9)
     ask = {"take": 1, "ttl_ms": 100, "wait_ms": 60_000}
     waiting = [asyncio.create_task(work(jobs, timeout_ms=60_000, **ask)) for _ in range(2)]
@@ -154,7 +154,7 @@ async def test_who_waited_before_gets_what_a_silent_worker_took(jobs) -> None:
     ]
 
 
-async def test_a_record_that_others_got_is_lost(jobs) -> None:
+async def test_reassigned_job_is_reported_as_lost(jobs) -> None:
     slow = await work(jobs, take=1, ttl_ms=1)
     quick = await work(jobs, take=1, wait_ms=60_000)
     while values(quick) != ["a"]:
@@ -164,7 +164,7 @@ async def test_a_record_that_others_got_is_lost(jobs) -> None:
     assert (await work(jobs, done=leased(quick, 0)))["lost"] == []
 
 
-async def test_after_so_many_attempts_a_record_is_a_dead_letter(jobs) -> None:
+async def test_record_becomes_a_dead_letter_after_max_attempts(jobs) -> None:
     limits = {"attempts": 2, "dead_letters": "dead"}
     first = await work(jobs, take=2, **limits)
     await work(jobs, failed=leased(first, 0, 1, error="no"), **limits)
@@ -212,7 +212,7 @@ async def test_a_dead_letter_is_sent_again_as_it_was(jobs) -> None:
     await jobs.refused(*resend, "offset_trimmed", json={"offset": 0})
 
 
-async def test_a_record_that_silences_its_workers_is_a_dead_letter(jobs) -> None:
+async def test_record_that_makes_workers_time_out_becomes_a_dead_letter(jobs) -> None:
     limits = {"attempts": 1, "dead_letters": "dead"}
     await work(jobs, take=1, ttl_ms=1, **limits)
     found = []
@@ -227,7 +227,7 @@ async def test_a_record_that_silences_its_workers_is_a_dead_letter(jobs) -> None
     )
 
 
-async def test_a_new_leader_knows_what_the_last_one_did(jobs) -> None:
+async def test_job_state_survives_a_leader_change(jobs) -> None:
     limits = {"attempts": 1, "dead_letters": "dead"}
     taken = await work(jobs, take=1, **limits)
     await jobs.replica.stop()
@@ -253,7 +253,7 @@ async def test_a_dead_letter_that_is_refused_stays_a_job(jobs) -> None:
     ("config", "reason"),
     [({"max.message.bytes": 300}, "max.message.bytes"), ({"cleanup.policy": "compact"}, "no key")],
 )
-async def test_a_record_that_is_refused_as_a_dead_letter_is_told_of(jobs, config, reason) -> None:
+async def test_record_refused_as_a_dead_letter_is_reported(jobs, config, reason) -> None:
     await jobs.create("strict", **config)
     large = {"value": "x" * 400, "headers": {"to": "ann"}}
     await jobs.call("POST", "/v1/streams/jobs/records", status=200, json={"records": [large]})
@@ -277,7 +277,7 @@ async def test_a_record_that_is_refused_as_a_dead_letter_is_told_of(jobs, config
     await jobs.refused(*resend, "stream_replaced", json={"offset": 0})
 
 
-async def test_a_refused_dead_letter_behind_an_empty_record_is_told_of(jobs) -> None:
+async def test_refused_dead_letter_after_an_empty_record_is_reported(jobs) -> None:
     await jobs.create("strict", **{"max.message.bytes": 300})
     await jobs.append("jobs", "", "x" * 400)
     limits = {"attempts": 1, "dead_letters": "strict"}
@@ -288,7 +288,9 @@ async def test_a_refused_dead_letter_behind_an_empty_record_is_told_of(jobs) -> 
     assert [letter["headers"]["cute-offset"] for letter in letters] == ["5", "6"]
 
 
-async def test_workers_go_on_while_the_disk_is_short(jobs, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_workers_continue_while_disk_space_is_low(
+    jobs, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = jobs
     left_bytes = node.config.disk_reserve // 2
     monkeypatch.setattr(type(OS_FILES), "free_bytes", lambda _, path: left_bytes)
@@ -346,7 +348,7 @@ async def test_the_time_of_a_job_may_be_spelled_like_other_headers(node) -> None
 NO_TIMES = ("whenever", "", "1769860800", "1769860800000000", "2026-01-31T12:00:00", "-10m")
 
 
-async def test_a_job_for_a_time_that_nobody_understands_is_refused(node) -> None:
+async def test_job_with_an_invalid_time_is_refused(node) -> None:
     await node.create("jobs")
     for wrong in NO_TIMES:
         body = {"records": [{"value": "x", "headers": {"cute-not-before": wrong}}]}
@@ -357,7 +359,7 @@ async def test_a_job_for_a_time_that_nobody_understands_is_refused(node) -> None
             record_of(b"x", headers={"cute-not-before": wrong})
 
 
-async def test_such_a_job_in_a_batch_is_done_by_nobody(node) -> None:
+async def test_batched_job_with_an_invalid_time_is_never_delivered(node) -> None:
     """Batches are stored as they come, so the one who hands them out finds it."""
     await node.create("jobs")
     await node.create("dead")
@@ -378,7 +380,7 @@ async def test_such_a_job_in_a_batch_is_done_by_nobody(node) -> None:
     assert "cute-not-before is no time" in letter["headers"]["cute-error"]
 
 
-async def test_no_more_comes_than_fits_into_an_answer(node) -> None:
+async def test_jobs_taken_are_limited_by_the_response_size(node) -> None:
     await node.create("jobs")
     for _ in range(4):
         await node.append("jobs", "x" * 600_000)
@@ -388,14 +390,14 @@ async def test_no_more_comes_than_fits_into_an_answer(node) -> None:
     assert node.context.answers.taken == 0
 
 
-async def test_what_was_compacted_away_is_done(jobs) -> None:
+async def test_compacted_job_counts_as_done(jobs) -> None:
     taken = await work(jobs, take=2, ttl_ms=1)
     await jobs.call("POST", "/v1/streams/jobs/trim", status=200, json={"before": 3})
     assert values(await work(jobs, take=9)) == ["d", "e"]
     assert (await work(jobs, done=leased(taken, 0)))["offset"] == 3
 
 
-async def test_what_follows_from_a_job_is_written_with_it(jobs) -> None:
+async def test_job_output_is_written_atomically_with_its_completion(jobs) -> None:
     taken = await work(jobs, take=2)
     part = {"group": "mailers", "stream": "jobs", "lease": taken["lease"], "offsets": [0]}
     body = {"appends": [{"stream": "dead", "records": [{"value": "x"}]}], "jobs": [part]}
@@ -415,7 +417,9 @@ async def test_what_follows_from_a_job_is_written_with_it(jobs) -> None:
         ({"done": [{"lease": 1, "offset": [1]}]}, "done[0].offset"),
     ],
 )
-async def test_what_is_wrong_is_named(jobs, body: dict[str, Any], field: str) -> None:
+async def test_invalid_job_request_error_names_the_problem(
+    jobs, body: dict[str, Any], field: str
+) -> None:
     assert (await jobs.refused("POST", JOBS, "invalid_request", json=body))["field"] == field
 
 
@@ -427,7 +431,7 @@ async def test_unknown_streams_are_refused_before_anything_is_taken(jobs) -> Non
     assert len((await work(jobs, take=9))["jobs"]) == 5
 
 
-async def test_a_follower_passes_workers_on(cluster) -> None:
+async def test_follower_forwards_worker_requests(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("jobs")
     await leader.append("jobs", "a")
@@ -439,7 +443,7 @@ async def test_a_follower_passes_workers_on(cluster) -> None:
 
 
 @pytest.mark.parametrize("through", [0, 1], ids=["at the leader", "through a follower"])
-async def test_who_has_gone_gets_nothing_more(cluster, through: int) -> None:
+async def test_disconnected_worker_gets_no_more_jobs(cluster, through: int) -> None:
     leader, asked = cluster[0], cluster[through]
     await leader.create("jobs")
     async with aiohttp.ClientSession() as http:
@@ -453,7 +457,7 @@ async def test_who_has_gone_gets_nothing_more(cluster, through: int) -> None:
         await leader.until(lambda: not leader.replica.reads._change_waiters)
 
 
-async def test_workers_that_always_wait_go_back_with_their_group(jobs) -> None:
+async def test_continuously_waiting_workers_follow_a_group_rewind(jobs) -> None:
     taken = await work(jobs, take=9)
     await work(jobs, done=leased(taken, 0, 1, 2, 3, 4))
     waiting = {asyncio.create_task(work(jobs, take=1, wait_ms=2000)) for _ in range(2)}

@@ -57,7 +57,7 @@ async def test_a_body_too_long_is_refused_before_it_is_sent(node) -> None:
     assert problem["limit_bytes"] == 8 * MIB
 
 
-async def test_who_asks_before_sending_a_body_too_long_is_told_no(node) -> None:
+async def test_expect_continue_is_refused_for_an_oversized_body(node) -> None:
     head = (
         f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
         f"Content-Length: {8 * MIB + 1}\r\nExpect: 100-continue\r\n\r\n"
@@ -85,7 +85,7 @@ async def test_a_chunked_body_is_refused_once_it_is_too_long(start_node) -> None
     assert node.context.bodies.taken == 0
 
 
-async def test_bodies_under_way_are_bounded_and_given_back(start_node) -> None:
+async def test_bodies_in_flight_are_bounded_and_released(start_node) -> None:
     node = await start_node(body_bytes_max=600 * KIB, bodies_bytes_max=MIB)
     await node.create("orders")
     async with connection(node) as (_, slow):
@@ -114,7 +114,7 @@ async def test_reads_that_wait_are_bounded(start_node) -> None:
         assert len((await poll)["records"]) == 1
 
 
-async def test_answers_under_way_are_bounded(node) -> None:
+async def test_responses_in_flight_are_bounded(node) -> None:
     await node.create("orders")
     await node.append("orders", "x" * 1000)
     room = node.config.answers_bytes_max - 500
@@ -124,7 +124,7 @@ async def test_answers_under_way_are_bounded(node) -> None:
     assert len((await node.read("orders"))["records"]) == 1
 
 
-async def test_connections_beyond_the_limit_are_told_so_then_cut_off(start_node) -> None:
+async def test_connections_beyond_the_limit_get_an_error_and_are_closed(start_node) -> None:
     node = await start_node(connections_max=2)
     await node.create("orders")
     await node.http.close()
@@ -140,7 +140,7 @@ async def test_connections_beyond_the_limit_are_told_so_then_cut_off(start_node)
     await node.until(lambda: node.context.connections == 0)
 
 
-async def test_whoever_keeps_the_node_waiting_for_longest_gives_way(start_node) -> None:
+async def test_longest_stalled_connection_is_evicted_at_the_limit(start_node) -> None:
     node = await start_node(connections_max=2)
     async with connection(node) as (silent, _), connection(node) as (slow, writer):
         writer.write(b"GET /livez HTTP/1.1\r\nHost: ")
@@ -153,7 +153,7 @@ async def test_whoever_keeps_the_node_waiting_for_longest_gives_way(start_node) 
             await until_closed(slow)
 
 
-async def test_a_head_that_is_too_long_ends_the_connection(node) -> None:
+async def test_oversized_headers_close_the_connection(node) -> None:
     async with connection(node) as (reader, writer):
         writer.write(b"GET /livez HTTP/1.1\r\n")
         for _ in range(12):
@@ -163,7 +163,7 @@ async def test_a_head_that_is_too_long_ends_the_connection(node) -> None:
 
 
 @pytest.mark.parametrize("how", [f"Content-Length: {300 * MIB}", "Transfer-Encoding: chunked"])
-async def test_a_body_that_is_refused_is_not_read_on(node, how) -> None:
+async def test_refused_body_is_not_read_further(node, how) -> None:
     head = f"POST {RECORDS} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n{how}\r\n\r\n"
     piece = b" " * MIB if "Length" in how else b"100000\r\n" + b" " * MIB + b"\r\n"
     sent = 0
@@ -198,14 +198,14 @@ async def test_large_slow_bodies_leave_room_for_small_ones(start_node) -> None:
         await node.append("orders", "x" * 10_000)
 
 
-async def test_a_connection_that_says_nothing_is_closed(node, monkeypatch) -> None:
+async def test_silent_connection_is_closed(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.requests.admission.slot.FIRST_REQUEST_TIMEOUT_S", 0.05)
     async with connection(node) as (reader, writer):
         writer.write(b"GET /livez HTTP/1.1\r\n")
         await until_closed(reader)
 
 
-async def test_a_body_that_does_not_come_is_given_up(node, monkeypatch) -> None:
+async def test_incomplete_body_times_out(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.http.bodies.BODY_TIMEOUT_S", 0.05)
     async with connection(node) as (reader, writer):
         writer.write(partial_body(10))
@@ -230,7 +230,7 @@ async def test_a_node_that_stops_ends_its_waiting_reads_and_refuses_the_rest(nod
     assert await node.call("GET", "/livez", status=200) == {"status": "alive"}
 
 
-async def test_a_drain_is_over_in_time_even_if_a_request_is_not(node) -> None:
+async def test_drain_ends_on_time_despite_an_unfinished_request(node) -> None:
     async with connection(node) as (_, writer):
         writer.write(partial_body(10))
         await node.until(lambda: node.context.under_way == 1)
@@ -284,7 +284,7 @@ async def until_closed(reader: asyncio.StreamReader) -> None:
             assert await reader.read() == b""
 
 
-async def test_a_limit_is_told_before_it_stops_anybody(
+async def test_limit_is_reported_before_it_is_reached(
     node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lower(monkeypatch, "positions", 5)

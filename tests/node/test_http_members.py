@@ -43,14 +43,14 @@ async def test_any_node_adds_a_voter(cluster: list[Any], newcomer: Any) -> None:
     assert await newcomer.call("GET", "/readyz", status=200)
 
 
-async def test_a_learner_stays_one(cluster: list[Any], newcomer: Any) -> None:
+async def test_learner_is_not_promoted(cluster: list[Any], newcomer: Any) -> None:
     host, port = newcomer.config.raft
     body = {"id": "n4", "raft": f"{host}:{port}", "role": "learner"}
     assert (await cluster[0].call("POST", MEMBERS, status=200, json=body))["role"] == "learner"
     assert (await roles(cluster[0]))["n4"] == "learner"
 
 
-async def test_who_moves_stays_what_it_is(node: Any) -> None:
+async def test_address_change_keeps_the_member_role(node: Any) -> None:
     """A distant copy that must never vote is a learner at its new address, too."""
     first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
     async with AsyncClient([node.config.http_url]) as client:
@@ -73,7 +73,7 @@ async def test_any_node_removes_the_leader(cluster: list[Any]) -> None:
     await follower.refused("DELETE", f"{MEMBERS}/{name}", "not_found")
 
 
-async def test_the_clients_can_do_it(cluster: list[Any], newcomer: Any) -> None:
+async def test_clients_can_change_membership(cluster: list[Any], newcomer: Any) -> None:
     host, port = newcomer.config.raft
     async with AsyncClient([cluster[1].config.http_url]) as client:
         assert (await client.add_member("n4", f"{host}:{port}")).role == "voter"
@@ -96,16 +96,18 @@ async def test_the_clients_can_do_it(cluster: list[Any], newcomer: Any) -> None:
         ({"id": "n4", "raft": "127.0.0.1:9101", "rolle": "voter"}, "rolle"),
     ],
 )
-async def test_what_is_wrong_is_named(node: Any, body: dict[str, str], field: str) -> None:
+async def test_invalid_membership_request_error_names_the_problem(
+    node: Any, body: dict[str, str], field: str
+) -> None:
     problem = await node.refused("POST", MEMBERS, "invalid_request", json=body)
     assert problem["field"] == field
 
 
-async def test_the_only_voter_stays(node: Any) -> None:
+async def test_only_voter_cannot_be_removed(node: Any) -> None:
     await node.refused("DELETE", f"{MEMBERS}/n1", "membership_conflict")
 
 
-async def test_nobody_takes_over_from_a_node_alone(node: Any) -> None:
+async def test_sole_node_cannot_transfer_leadership_or_become_a_learner(node: Any) -> None:
     """A learner would be no leader: it gives way first, and there is nobody to give way to."""
     await node.refused("POST", "/v1/cluster/leader", "not_caught_up", json={})
     host, port = node.config.raft
@@ -113,7 +115,7 @@ async def test_nobody_takes_over_from_a_node_alone(node: Any) -> None:
     await node.refused("POST", MEMBERS, "not_caught_up", json=body)
 
 
-async def test_a_voter_that_does_not_come_is_an_unknown_outcome(
+async def test_adding_an_absent_voter_is_an_unknown_outcome(
     node: Any,
 ) -> None:
     body = {"id": "n2", "raft": f"127.0.0.1:{free_ports(1)[0]}"}
@@ -122,7 +124,7 @@ async def test_a_voter_that_does_not_come_is_an_unknown_outcome(
     await node.create("s")
 
 
-def test_a_node_that_joins_still_names_itself() -> None:
+def test_joining_node_must_list_itself_in_the_cluster_setting() -> None:
     flags = {"id": "n4", "data": "d", "cluster": "n1=127.0.0.1:9101", "join": "true"}
     with pytest.raises(ConfigError, match="n4"):
         load_config(flags, {})

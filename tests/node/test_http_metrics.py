@@ -44,7 +44,7 @@ async def scrape(node) -> Scrape:
         return Scrape(await response.text())
 
 
-async def test_a_leader_says_how_far_it_is(node) -> None:
+async def test_leader_metrics_report_its_progress(node) -> None:
     await node.create("orders")
     receipt = await node.append("orders", "a")
     seen = await scrape(node)
@@ -62,7 +62,7 @@ async def test_a_leader_says_how_far_it_is(node) -> None:
     assert seen.value("process_cpu_seconds_total") > 0
 
 
-async def test_the_largest_lag_of_all_groups_is_told(node) -> None:
+async def test_metrics_report_the_largest_group_lag(node) -> None:
     assert (await scrape(node)).value("cute_group_lag_max") == 0
     await node.create("orders")
     await node.append("orders", "a", "b", "c")
@@ -74,7 +74,7 @@ async def test_the_largest_lag_of_all_groups_is_told(node) -> None:
     assert seen.value("cute_group_lag_max") == 2
 
 
-async def test_indexes_tell_how_far_they_are(node) -> None:
+async def test_metrics_report_index_progress(node) -> None:
     assert (await scrape(node)).value("cute_indexes") == 0
     await node.create("orders")
     await node.append("orders", "1", "2", "3")
@@ -95,7 +95,7 @@ async def test_indexes_tell_how_far_they_are(node) -> None:
     assert len(told) == 3 * 20
 
 
-async def test_an_append_is_an_fsync_and_its_bytes(node) -> None:
+async def test_append_counts_an_fsync_and_its_bytes(node) -> None:
     await node.create("orders")
     before = await scrape(node)
     await node.append("orders", "x" * 1000)
@@ -134,7 +134,7 @@ async def test_requests_are_counted_by_the_template_of_their_route(node) -> None
     assert seen.value("cute_http_requests_total", **unmatched) == 2
 
 
-async def test_a_client_that_did_not_wait_for_the_answer_is_gone(node) -> None:
+async def test_disconnected_client_is_counted_as_gone(node) -> None:
     await node.create("orders")
     headers = {"Accept": "text/event-stream"}
     async with node.http.get(node.url(RECORDS), headers=headers) as response:
@@ -149,7 +149,7 @@ async def test_a_client_that_did_not_wait_for_the_answer_is_gone(node) -> None:
     assert seen.value("cute_http_held_bytes", purpose="answers") == 0
 
 
-async def test_labels_stay_few_whatever_clients_ask_for(node) -> None:
+async def test_label_cardinality_stays_bounded_for_any_request(node) -> None:
     for number in range(20):
         await node.create(f"stream-{number}")
         await node.read(f"stream-{number}")
@@ -159,7 +159,7 @@ async def test_labels_stay_few_whatever_clients_ask_for(node) -> None:
     assert {value for value in values if value.startswith("/")} <= {each.path for each in ROUTES}
 
 
-async def test_the_leader_knows_its_peers(cluster) -> None:
+async def test_leader_metrics_report_its_peers(cluster) -> None:
     leader, follower, _ = cluster
     peers = {node.config.id for node in cluster}
     await leader.create("orders")
@@ -187,7 +187,7 @@ def connected(node, peer: str) -> bool:
     return next(n.connected for n in node.replica.status.cluster().nodes if n.id == peer)
 
 
-async def test_a_short_disk_is_told(start_node) -> None:
+async def test_metrics_report_low_disk_space(start_node) -> None:
     node = await start_node(disk_reserve=2**50)
     await node.until(lambda: node.replica.status.vitals().disk_free_bytes is not None)
     seen = await scrape(node)
@@ -205,7 +205,7 @@ async def test_a_checkpoint_is_counted_with_its_duration(start_node) -> None:
     assert seen.value("cute_disk_short") == 0
 
 
-async def test_compaction_tells_what_it_did(start_node) -> None:
+async def test_metrics_report_compaction_work(start_node) -> None:
     node = await start_node(compaction_period=50, checkpoint_period=50)
     config = {"cleanup.policy": "compact", "segment.bytes": 16384}
     config["min.cleanable.dirty.ratio"] = 0.01
@@ -240,7 +240,7 @@ def rot_last_byte(folder: Path) -> None:
     segment.write_bytes(segment.read_bytes()[:-1] + b"?")
 
 
-async def test_damage_that_nobody_can_mend_is_told(start_node) -> None:
+async def test_metrics_report_unrepairable_damage(start_node) -> None:
     node = await start_node(scrub_bytes_per_s=0)
     await node.create("orders")
     await node.append("orders", "a")
@@ -302,7 +302,7 @@ async def test_metrics_work_before_recovery_and_while_the_node_stops(bare_node) 
     assert (await scrape(bare_node)).value("cute_is_leader") == 0
 
 
-async def test_two_nodes_of_one_process_count_apart(cluster) -> None:
+async def test_two_nodes_in_one_process_have_separate_metrics(cluster) -> None:
     first, second, _ = cluster
     await scrape(first)
     route = {"route": "/metrics", "method": "GET", "status": "2xx"}
@@ -335,14 +335,14 @@ async def test_the_reference_has_every_metric(start_node) -> None:
 @pytest.mark.parametrize(
     ("seconds", "counts"), [(0.0, [1, 1, 1]), (1.0, [1, 1, 1]), (1.1, [0, 1, 1]), (9.0, [0, 0, 1])]
 )
-def test_a_bound_counts_what_is_at_most_so_long(seconds, counts) -> None:
+def test_histogram_bucket_bounds_are_inclusive(seconds, counts) -> None:
     durations = Durations((1.0, 5.0))
     durations.add(seconds)
     assert [count for _, count in durations.cumulated()] == counts
     assert durations.sum_s == seconds
 
 
-async def test_figures_that_take_long_are_kept(node, monkeypatch) -> None:
+async def test_expensive_metrics_are_cached(node, monkeypatch) -> None:
     """A node whose workers stay away for a night would do nothing but count their jobs."""
     counted, vitals = [], node.replica.status.vitals
 

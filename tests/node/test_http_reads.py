@@ -17,7 +17,7 @@ async def offsets(node, **query) -> list[int]:
     return [record["offset"] for record in (await node.read("orders", **query))["records"]]
 
 
-async def test_a_page_says_all_that_the_contract_names(orders) -> None:
+async def test_page_has_every_field_of_the_api_contract(orders) -> None:
     receipt = await orders.append("orders", "a")
 
     page = await orders.read("orders")
@@ -172,7 +172,7 @@ async def test_a_filtered_long_poll_waits_for_a_match(orders) -> None:
     assert orders.context.answers.taken == 0
 
 
-async def test_a_long_poll_ends_when_its_client_goes(orders) -> None:
+async def test_long_poll_ends_when_its_client_disconnects(orders) -> None:
     poll = asyncio.ensure_future(orders.read("orders", wait_ms=60_000))
     await waiting(orders)
 
@@ -196,7 +196,7 @@ async def test_a_session_token_waits_until_its_index_is_applied(orders) -> None:
     assert await offsets(orders, after=receipt["index"]) == [0]
 
 
-async def test_streams_can_be_asked_for_as_new_as_a_token(orders) -> None:
+async def test_stream_info_accepts_a_session_token(orders) -> None:
     receipt = await orders.append("orders", "a")
     info = await orders.call(
         "GET", "/v1/streams/orders", status=200, params={"after": receipt["index"]}
@@ -230,14 +230,12 @@ async def test_streams_can_be_asked_for_as_new_as_a_token(orders) -> None:
         ("ofset=1", "ofset"),
     ],
 )
-async def test_a_parameter_that_is_not_as_agreed_is_refused_by_its_name(
-    orders, query, field
-) -> None:
+async def test_invalid_parameter_error_names_the_parameter(orders, query, field) -> None:
     problem = await orders.refused("GET", f"{RECORDS}?{query}", "invalid_request")
     assert problem["field"] == field
 
 
-async def test_an_unknown_parameter_names_the_nearest(orders) -> None:
+async def test_unknown_parameter_suggests_the_closest_one(orders) -> None:
     problem = await orders.refused("GET", f"{RECORDS}?max_byte=1", "invalid_request")
     assert problem["nearest"] == "max_bytes"
 
@@ -259,7 +257,7 @@ async def idle(node) -> None:
 
 
 @pytest.mark.parametrize("query", [{}, {"offset": -3}, {"offset": 1, "limit": 2}])
-async def test_a_page_goes_on_where_the_files_end_and_memory_begins(orders, query) -> None:
+async def test_page_spans_the_boundary_between_disk_and_memory(orders, query) -> None:
     await orders.append("orders", "a")
     await orders.append("orders", "b")
     await orders.restart()

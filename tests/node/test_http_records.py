@@ -33,7 +33,7 @@ async def test_a_receipt_says_where_the_batch_is(orders) -> None:
     assert receipt["timestamp"] > 1_600_000_000_000
 
 
-async def test_what_was_appended_is_what_is_read(orders) -> None:
+async def test_appended_records_are_read_back(orders) -> None:
     record = {"key": "c7", "value": "grün", "headers": {"trace": "1"}, "timestamp": 5}
     await orders.call("POST", RECORDS, status=200, json={"records": [record]})
 
@@ -62,7 +62,7 @@ async def test_a_null_value_is_a_tombstone_and_an_empty_one_is_not(orders) -> No
     assert [record["value"] for record in page["records"]] == [None, ""]
 
 
-async def test_bytes_that_are_no_text_travel_as_base64(orders) -> None:
+async def test_binary_data_is_sent_as_base64(orders) -> None:
     raw = base64.b64encode(b"\xff\x00").decode()
     await orders.call(
         "POST", RECORDS, status=200, json={"records": [{"key_b64": raw, "value_b64": raw}]}
@@ -131,7 +131,7 @@ async def test_msgpack_carries_raw_bytes_both_ways(orders) -> None:
         (None, "body"),
     ],
 )
-async def test_a_body_that_is_not_as_agreed_is_refused_by_its_field(orders, body, field) -> None:
+async def test_invalid_body_error_names_the_field(orders, body, field) -> None:
     problem = await orders.refused("POST", RECORDS, "invalid_request", json=body)
 
     assert problem["field"] == field
@@ -199,7 +199,7 @@ async def test_the_first_receipt_of_a_key_can_be_asked_for(orders) -> None:
     assert found == first
 
 
-async def test_an_unused_key_says_how_far_back_is_known(orders) -> None:
+async def test_unknown_idempotency_key_reports_the_window_start(orders) -> None:
     problem = await orders.refused(
         "GET", "/v1/streams/orders/idempotency/nobody", "unknown_idempotency_key"
     )
@@ -221,7 +221,7 @@ async def test_a_producers_batches_are_appended_once_and_in_order(orders) -> Non
     await orders.refused("POST", RECORDS, "producer_fenced", json=body(1, epoch=7))
 
 
-async def test_a_producer_nobody_knows_is_expired(orders) -> None:
+async def test_unknown_producer_is_reported_as_expired(orders) -> None:
     body = {
         "records": [{"value": "a"}],
         "producer": {"id": 2**63 - 1, "epoch": 0, "sequence": 5},
@@ -229,7 +229,7 @@ async def test_a_producer_nobody_knows_is_expired(orders) -> None:
     await orders.refused("POST", RECORDS, "producer_expired", json=body)
 
 
-async def test_a_stream_nobody_made_takes_no_records(node) -> None:
+async def test_append_to_a_missing_stream_is_refused(node) -> None:
     await node.refused("POST", RECORDS, "unknown_stream", json={"records": [{"value": "a"}]})
 
 

@@ -53,7 +53,7 @@ def fill_disk(monkeypatch: pytest.MonkeyPatch) -> Callable[[Any], Awaitable[None
     return fill
 
 
-async def test_over_http(node: Any, fill_disk: Change) -> None:
+async def test_duplicate_gets_its_original_receipt_over_http(node: Any, fill_disk: Change) -> None:
     await node.create("orders")
     await node.call(
         "PUT", f"{STREAM}/indexes/user", status=201, json={"kind": "btree", "on": "header:user"}
@@ -77,7 +77,9 @@ async def test_over_http(node: Any, fill_disk: Change) -> None:
     await node.refused("POST", RECORDS, "disk_full", json=sent, headers={"Idempotency-Key": "2"})
 
 
-async def test_over_frames(node: Any, fill_disk: Change) -> None:
+async def test_duplicate_gets_its_original_receipt_over_frames(
+    node: Any, fill_disk: Change
+) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -89,7 +91,9 @@ async def test_over_frames(node: Any, fill_disk: Change) -> None:
             assert (await end.frame()).kind == RECEIPT, change.__name__
 
 
-async def test_on_a_follower(cluster: list[Any], fill_disk: Change) -> None:
+async def test_duplicate_gets_its_original_receipt_on_a_follower(
+    cluster: list[Any], fill_disk: Change
+) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")
     receipt = await leader.append("orders", "value", headers=ONCE)

@@ -28,12 +28,12 @@ async def test_a_new_stream_answers_201_and_its_whole_config(node) -> None:
     assert made["high_watermark"] == made["log_start_offset"] == 0
 
 
-async def test_a_body_of_no_bytes_means_all_defaults(node) -> None:
+async def test_empty_body_means_all_defaults(node) -> None:
     made = await node.call("PUT", "/v1/streams/orders", status=201)
     assert made["config"]["max.message.bytes"] == 1 << 20
 
 
-async def test_streams_of_the_system_tell_their_whole_config(node) -> None:
+async def test_system_streams_report_their_full_config(node) -> None:
     backup = {"name": "a", "url": "/backups", "index": 1, "bytes": 1}
     await node.call("POST", "/v1/backup", status=200, json=backup)
     made = await node.call("PUT", "/v1/streams/orders", status=201)
@@ -50,7 +50,7 @@ async def test_the_same_stream_again_answers_200(node) -> None:
     )
 
 
-async def test_minutes_in_big_m_are_taken_for_a_stream_that_is_there_alone(node) -> None:
+async def test_capital_m_duration_is_accepted_only_for_an_existing_stream(node) -> None:
     in_m = {"config": {"retention.ms": "6M"}}
     problem = await node.refused("PUT", "/v1/streams/billing", "invalid_request", json=in_m)
     assert "minutes or months" in problem["detail"]
@@ -58,7 +58,7 @@ async def test_minutes_in_big_m_are_taken_for_a_stream_that_is_there_alone(node)
     await node.call("PUT", "/v1/streams/billing", status=200, json=in_m)
 
 
-async def test_a_stream_older_than_a_setting_was_made_with_its_default(node) -> None:
+async def test_creation_config_of_an_older_stream_includes_newer_defaults(node) -> None:
     await node.replica.writes.create_stream("orders", {"retention.ms": 5000}, timeout_s=60)
     for size in (2000, 3000):
         changes = {"config": {"max.message.bytes": size}}
@@ -67,7 +67,7 @@ async def test_a_stream_older_than_a_setting_was_made_with_its_default(node) -> 
     await node.call("PUT", "/v1/streams/orders", status=200, json=same)
 
 
-async def test_who_creates_its_stream_at_each_start_goes_on_after_it_was_altered(node) -> None:
+async def test_repeated_create_succeeds_after_the_stream_was_altered(node) -> None:
     """A setting may be as the stream was made with, or as it is now, however it is written."""
     await node.create("orders", **{"retention.ms": "7d", "max.message.bytes": 5000})
     for retention in ("30d", "60d"):
@@ -115,11 +115,11 @@ async def test_a_name_outside_of_the_pattern_is_refused(node, method, name, tail
 
 
 @pytest.mark.parametrize(("method", "tail"), [("PUT", ""), ("DELETE", ""), ("POST", "/records")])
-async def test_the_systems_streams_are_not_for_clients(node, method, tail) -> None:
+async def test_system_streams_are_reserved(node, method, tail) -> None:
     await node.refused(method, f"/v1/streams/_offsets{tail}", "forbidden")
 
 
-async def test_a_setting_that_is_not_built_is_refused_not_pretended(node) -> None:
+async def test_unimplemented_setting_is_refused(node) -> None:
     problem = await node.refused(
         "PUT", "/v1/streams/orders", "not_implemented", json={"config": {"durability": "relaxed"}}
     )
@@ -129,14 +129,14 @@ async def test_a_setting_that_is_not_built_is_refused_not_pretended(node) -> Non
     await node.refused("GET", "/v1/streams/orders", "unknown_stream")
 
 
-async def test_an_unknown_setting_names_the_nearest(node) -> None:
+async def test_unknown_setting_suggests_the_closest_one(node) -> None:
     problem = await node.refused(
         "PUT", "/v1/streams/orders", "invalid_request", json={"config": {"retention.mss": 1}}
     )
     assert "'retention.ms'" in problem["detail"]
 
 
-async def test_a_stream_says_how_far_it_is(node) -> None:
+async def test_stream_info_reports_its_offsets(node) -> None:
     await node.create("orders")
     receipt = await node.append("orders", "a", "b")
 
@@ -182,7 +182,7 @@ async def test_a_producer_name_fences_its_older_epochs(node) -> None:
     assert other["id"] != first["id"]
 
 
-async def test_the_cluster_says_who_leads(node) -> None:
+async def test_cluster_status_names_the_leader(node) -> None:
     status = await node.call("GET", "/v1/cluster", status=200)
 
     assert status["node"] == status["leader"] == "n1"

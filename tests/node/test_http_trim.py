@@ -44,7 +44,7 @@ async def test_a_trim_moves_the_log_start_and_never_back(node) -> None:
     assert page["log_start_offset"] == 4
 
 
-async def test_a_read_below_the_start_is_gone_with_both_ends(node) -> None:
+async def test_read_below_the_log_start_is_gone_and_reports_both_ends(node) -> None:
     await fill(node, 10)
     await trim(node, 4)
     for offset in (0, 3):
@@ -86,14 +86,14 @@ async def test_a_trim_without_a_good_offset_is_invalid(node, body) -> None:
     await node.refused("POST", TRIM, "invalid_request", json=body)
 
 
-async def test_only_clients_streams_that_exist_are_trimmed_and_altered(node) -> None:
+async def test_only_existing_user_streams_can_be_trimmed_and_altered(node) -> None:
     await node.refused("POST", TRIM, "unknown_stream", json={"before": 0})
     await node.refused("PATCH", STREAM, "unknown_stream", json={"config": {}})
     await node.refused("POST", "/v1/streams/_own/trim", "forbidden", json={"before": 0})
     await node.refused("PATCH", "/v1/streams/_own", "forbidden", json={"config": {}})
 
 
-async def test_a_patch_merges_and_answers_the_stream(node) -> None:
+async def test_patch_merges_settings_and_returns_the_stream(node) -> None:
     await fill(node, 1, **{"max.message.bytes": 6000})
     changed = await node.call(
         "PATCH", STREAM, status=200, json={"config": {"retention.ms": "7d", "segment.ms": "1h"}}
@@ -117,7 +117,7 @@ async def test_an_altered_limit_holds_for_the_next_append(node) -> None:
     assert problem["limit_bytes"] == 1000
 
 
-async def test_a_patch_that_cannot_be_had_changes_nothing(node) -> None:
+async def test_invalid_patch_changes_nothing(node) -> None:
     await fill(node, 1)
     before = await node.call("GET", STREAM, status=200)
     for config, code, field in (
@@ -135,7 +135,7 @@ async def test_a_patch_that_cannot_be_had_changes_nothing(node) -> None:
     ("setting", "value"),
     [("retention.records", 4), ("retention.bytes", "30KB"), ("retention.ms", "200ms")],
 )
-async def test_retention_removes_what_is_not_kept(start_node, setting, value) -> None:
+async def test_retention_removes_records_beyond_its_limits(start_node, setting, value) -> None:
     node = await start_node(retention_period=100)
     await fill(node, 10)
     assert (await node.call("GET", STREAM, status=200))["log_start_offset"] == 0

@@ -84,7 +84,7 @@ async def test_one_part_that_is_refused_refuses_all(shop, appends, commits, code
     await shop.refused("GET", "/v1/groups/billing", "unknown_group")
 
 
-async def test_a_repeat_answers_the_first_receipts(shop) -> None:
+async def test_duplicate_returns_the_original_receipts(shop) -> None:
     body = {"appends": [invoice("x", **{"if": {"offset": 0}})], "commits": [commit(3)]}
     first = await shop.call("POST", TX, status=200, json=body, headers=KEY)
     await shop.append("orders", "d")
@@ -132,13 +132,13 @@ async def test_records_are_taken_as_msgpack(shop) -> None:
         ({"appends": [invoice(*["x"] * (RECORDS_MAX // 2))] * 3}, "appends"),
     ],
 )
-async def test_what_is_wrong_is_named(shop, body, field) -> None:
+async def test_invalid_transaction_error_names_the_problem(shop, body, field) -> None:
     problem = await shop.refused("POST", TX, "invalid_request", json=body)
     assert problem["field"] == field
     assert (await shop.read("invoices"))["high_watermark"] == 0
 
 
-async def test_streams_of_the_system_are_not_written(shop) -> None:
+async def test_system_streams_are_not_writable(shop) -> None:
     body = {"appends": [invoice("x") | {"stream": "_system"}]}
     problem = await shop.refused("POST", TX, "forbidden", json=body)
     assert (problem["part"], problem["part_index"]) == ("appends", 0)

@@ -51,7 +51,7 @@ async def append(node, data: bytes, stream: str = "orders") -> Receipt:
     return await node.replica.writes.append(sent, timeout_s=60)
 
 
-async def test_http_reads_what_kafkas_clients_sent_also_after_a_restart(orders) -> None:
+async def test_http_reads_kafka_batches_before_and_after_a_restart(orders) -> None:
     await orders.append("orders", "first")
     receipt = await append(orders, KEYED)
     assert (receipt.first_offset, receipt.last_offset, receipt.count) == (1, 2, 2)
@@ -70,7 +70,7 @@ async def test_http_reads_what_kafkas_clients_sent_also_after_a_restart(orders) 
         await orders.restart()
 
 
-async def test_what_is_compressed_is_unpacked_on_another_thread(orders, monkeypatch) -> None:
+async def test_compressed_batch_is_decompressed_on_another_thread(orders, monkeypatch) -> None:
     threads = []
     unpacks = zlib.decompressobj
 
@@ -89,7 +89,7 @@ async def test_what_is_compressed_is_unpacked_on_another_thread(orders, monkeypa
     assert threading.main_thread() not in threads
 
 
-async def test_indexes_find_them(orders) -> None:
+async def test_indexes_find_kafka_records(orders) -> None:
     index = "/v1/streams/orders/indexes/by-key"
     await append(orders, KEYED)
     await orders.call("PUT", index, status=201, json={"kind": "btree", "on": "key"})
@@ -103,7 +103,7 @@ async def test_indexes_find_them(orders) -> None:
     assert [(each["offset"], each["value"]) for each in found] == [(1, "pears"), (5, "pears")]
 
 
-async def test_cute_log_verifies_and_dumps_them(orders, capsys) -> None:
+async def test_cute_log_verifies_and_dumps_kafka_batches(orders, capsys) -> None:
     for data in (KEYED, NONSENSE):
         await append(orders, data)
     await orders.replica.stop()
@@ -118,7 +118,7 @@ async def test_cute_log_verifies_and_dumps_them(orders, capsys) -> None:
     ]
 
 
-async def test_who_reads_whole_batches_gets_ours(orders) -> None:
+async def test_batch_readers_get_kafka_batches_in_native_format(orders) -> None:
     await append(orders, KEYED)
     headers = {"Accept": "application/vnd.cute.batch"}
     async with orders.http.get(orders.url(RECORDS), headers=headers) as response:
@@ -127,7 +127,7 @@ async def test_who_reads_whole_batches_gets_ours(orders) -> None:
     assert [each.value for each in batch.records()] == [b"apples", b"pears"]
 
 
-async def test_a_page_of_whole_batches_is_as_large_as_it_may_be_unpacked(orders) -> None:
+async def test_batch_page_is_limited_by_decompressed_size(orders) -> None:
     """A few bytes of Kafka's may unpack to many."""
     plain = kafka_batch([(1, None, bytes(1 << 20), [])])
     packed = gzip.compress(plain[KAFKA_HEADER_SIZE:])
@@ -149,7 +149,7 @@ async def test_a_compacted_stream_takes_only_records_with_keys(node) -> None:
             await append(node, data, "state")
 
 
-async def test_the_limit_of_a_message_is_that_of_the_batch(node) -> None:
+async def test_message_size_limit_applies_to_the_batch(node) -> None:
     await node.create("small", **{"max.message.bytes": 1024})
     many = kafka_batch([(1, None, bytes(100), [])] * 10)
     with pytest.raises(RecordTooLarge) as refused:
@@ -158,13 +158,13 @@ async def test_the_limit_of_a_message_is_that_of_the_batch(node) -> None:
     assert (await append(node, KEYED, "small")).first_offset == 0
 
 
-async def test_nothing_is_taken_before_all_nodes_know_it(orders) -> None:
+async def test_kafka_batches_are_refused_until_all_nodes_support_them(orders) -> None:
     orders.replica.writes._engine.machine.set_feature_level(4)
     with pytest.raises(NotReady, match="older build"):
         await append(orders, KEYED)
 
 
-async def test_a_batch_that_comes_again_gets_its_first_place(orders) -> None:
+async def test_duplicate_batch_gets_its_original_offset(orders) -> None:
     producer, epoch = await orders.replica.producers.register(None, timeout_s=60)
     records = [(1, b"a", b"apples", []), (2, b"b", b"pears", [])]
     for at in range(3):
@@ -245,7 +245,9 @@ async def test_a_stream_that_needs_the_records_refuses_a_batch_that_expands_too_
     assert (await node.read("orders", limit=1))["records"][0]["key"] == "a"
 
 
-async def test_a_duplicate_of_such_a_batch_from_before_the_index_gets_its_offset(orders) -> None:
+async def test_duplicate_of_an_oversized_batch_from_before_the_index_gets_its_offset(
+    orders,
+) -> None:
     async with kafka(orders.config.http) as end:
         told = await end.ask("InitProducerId", 1, transactional_id=None, transaction_ms=60_000)
     data = expanding(BODY_BYTES_MAX + 1, (told["producer_id"], told["producer_epoch"], 0))
@@ -282,7 +284,7 @@ async def test_an_index_reports_the_records_that_it_cannot_decode(orders, caplog
     assert "the batch at offset 0 cannot be decoded (too large)" in caplog.text
 
 
-async def test_a_condition_on_all_partitions_meets_placeholders_in_any(node) -> None:
+async def test_condition_on_all_partitions_fails_on_placeholders_in_any(node) -> None:
     await node.call("PUT", "/v1/streams/orders", status=201, json={"partitions": 2})
     await append(node, NONSENSE, "orders@1")
     body = {"records": [{"value": "v"}], "if": {"unchanged": {"key": "a", "since": -1}}}

@@ -30,7 +30,9 @@ async def log(node: Any) -> AsyncIterator[AsyncClient]:
 
 @pytest.mark.parametrize("compression", [None, "zstd", "lz4"])
 @pytest.mark.parametrize("size", [2 * MIB, 5 * MIB, 10 * MIB, 40 * MIB])
-async def test_a_record_is_too_large(log: AsyncClient, size: int, compression: str | None) -> None:
+async def test_oversized_record_is_refused(
+    log: AsyncClient, size: int, compression: str | None
+) -> None:
     began = monotonic()
     with pytest.raises(RecordTooLarge, match=rf"max.message.bytes .*\({MIB}\)") as refused:
         await log.produce("files", ["small", bytes(size)], compression=compression)
@@ -39,12 +41,12 @@ async def test_a_record_is_too_large(log: AsyncClient, size: int, compression: s
 
 
 @pytest.mark.parametrize("size", [2 * MIB, 10 * MIB])
-async def test_a_record_of_a_transaction_is_too_large(log: AsyncClient, size: int) -> None:
+async def test_oversized_record_in_a_transaction_is_refused(log: AsyncClient, size: int) -> None:
     with pytest.raises(RecordTooLarge, match=rf"max.message.bytes .*\({MIB}\)"):
         await log.transact([TxAppend("files", "small"), TxAppend("files", Record(bytes(size)))])
 
 
-async def test_a_producer_goes_on_behind_a_record_that_is_too_large(log: AsyncClient) -> None:
+async def test_producer_continues_after_an_oversized_record(log: AsyncClient) -> None:
     async with log.producer("files") as producer:
         large = await producer.send(bytes(10 * MIB))
         many = await producer.send_many(["small", bytes(10 * MIB), "small"])
@@ -55,7 +57,7 @@ async def test_a_producer_goes_on_behind_a_record_that_is_too_large(log: AsyncCl
     assert [type(outcome) for _, outcome in mixed.value.parts] == [range, RecordTooLarge, range]
 
 
-async def test_many_records_together_are_too_large(log: AsyncClient) -> None:
+async def test_oversized_batch_is_refused(log: AsyncClient) -> None:
     for count in (6, 12):
         with pytest.raises(BatchTooLarge, match="bytes"):
             await log.produce("files", [bytes(MIB - 100)] * count)

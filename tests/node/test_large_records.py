@@ -42,7 +42,7 @@ def value() -> bytes:
     return random.Random(0).randbytes(16 * MiB - 1024)
 
 
-async def test_the_limits_rise_for_good_with_the_first_such_stream(node: Any) -> None:
+async def test_size_limits_rise_permanently_with_the_first_large_record_stream(node: Any) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await log.create_stream("films")
         await log.produce("films", b"over a connection that knows the old limit")
@@ -58,7 +58,7 @@ async def test_the_limits_rise_for_good_with_the_first_such_stream(node: Any) ->
             await log.produce("films", bytes(9 * MiB))
 
 
-def test_they_rise_only_once_all_members_know_such_records() -> None:
+def test_size_limits_rise_only_once_all_members_support_large_records() -> None:
     applied = Applied(5)
     applied(CreateStream("films", LARGE, 0))
     assert applied.machine.append_bytes_max == 4 * MiB
@@ -71,7 +71,7 @@ async def post(node: Any, body: bytes) -> None:
     await node.call("POST", "/v1/streams/films/records?timeout_ms=60000", status=200, **sent)
 
 
-async def test_in_json(node: Any, value: bytes) -> None:
+async def test_large_record_works_over_json(node: Any, value: bytes) -> None:
     await node.create("films", **LARGE)
     text = base64.b64encode(value).decode()
     await post(node, json.dumps({"records": [{"value_b64": text}]}).encode())
@@ -91,7 +91,7 @@ async def test_a_follower_knows_the_new_limit_before_it_refuses(
     await post(follower, b'{"records": [{"value": "a"}]}' + b" " * 9 * MiB)
 
 
-async def test_kafka_fetches_what_outgrows_the_smallest_budget(start_node: Any) -> None:
+async def test_kafka_fetches_a_batch_larger_than_the_smallest_budget(start_node: Any) -> None:
     """A native batch can be larger in Kafka's format."""
     node = await start_node(answers_bytes_max=16 * MiB)
     await node.create("films", **LARGE)
@@ -104,7 +104,9 @@ async def test_kafka_fetches_what_outgrows_the_smallest_budget(start_node: Any) 
     assert len(one(told["topics"])["records"]) > 16 * MiB
 
 
-async def test_what_kafka_writes_everybody_reads(node: Any, value: bytes, tmp_path: Path) -> None:
+async def test_large_kafka_record_is_readable_by_all_clients(
+    node: Any, value: bytes, tmp_path: Path
+) -> None:
     def run() -> bytes | None:
         at = {"bootstrap.servers": ":".join(map(str, node.config.http))}
         producer = Producer(at | {"message.max.bytes": 17 * MiB, "transactional.id": "studio"})

@@ -41,7 +41,7 @@ async def imported(node: Node, stream: str, lines: bytes) -> dict[str, Any]:
     return told
 
 
-async def test_what_was_exported_comes_back_the_same(node: Node) -> None:
+async def test_export_and_import_round_trip(node: Node) -> None:
     async with AsyncClient([node.config.http_url]) as client:
         for stream in ("orders", "copy"):
             await client.create_stream(stream)
@@ -52,7 +52,7 @@ async def test_what_was_exported_comes_back_the_same(node: Node) -> None:
         assert await exported(node, "copy") == lines
 
 
-async def test_an_import_that_was_broken_off_is_repeated_without_doubling(node: Node) -> None:
+async def test_interrupted_import_is_retried_without_duplicates(node: Node) -> None:
     lines = [b'{"value": "%d"}\n' % number for number in range(2500)]
     other = [*lines[:10], b'{"value": "other"}\n']
     async with AsyncClient([node.config.http_url]) as client:
@@ -78,7 +78,7 @@ async def test_an_import_that_was_broken_off_is_repeated_without_doubling(node: 
         (b'{"value": "v", "timestamp": 1735045200}', "timestamp 1735045200 is 1970"),
     ],
 )
-async def test_a_line_that_is_no_record_is_named(node: Node, line: bytes, reason: str) -> None:
+async def test_invalid_line_is_named_in_the_error(node: Node, line: bytes, reason: str) -> None:
     await node.create("copy")
     lines = b'{"value": "good"}\n' + line + b"\n"
     done = await cute_here("import", "copy", "--server", node.config.http_url, stdin=lines)
@@ -87,7 +87,7 @@ async def test_a_line_that_is_no_record_is_named(node: Node, line: bytes, reason
     assert reason in done.stderr
 
 
-async def test_a_file_is_taken_as_programs_save_it(node: Node) -> None:
+async def test_import_reads_files_in_common_editor_formats(node: Node) -> None:
     lines = '{"key": "c7", "value": "two apples"}\r\n\r\n{"key": "c8", "value": "a pear"}\r\n'
     await node.create("copy")
     assert (await imported(node, "copy", gzip.compress(lines.encode("utf-16"))))["count"] == 2
@@ -96,7 +96,7 @@ async def test_a_file_is_taken_as_programs_save_it(node: Node) -> None:
     assert found == [(b"c7", b"two apples"), (b"c8", b"a pear")]
 
 
-async def test_a_mistake_far_down_tells_what_is_in_and_how_to_go_on(node: Node) -> None:
+async def test_late_error_reports_what_was_imported_and_how_to_resume(node: Node) -> None:
     lines = [b'{"value": "%d"}\n' % number for number in range(1500)]
     await node.create("copy")
     command = ("import", "copy", "--server", node.config.http_url)
@@ -125,7 +125,7 @@ async def test_a_record_goes_out_while_the_input_stays_open(node: Node) -> None:
         assert [record.value for record in await client.read("copy")] == [b"first", b"second"]
 
 
-async def test_a_repeat_may_pause_elsewhere(node: Node) -> None:
+async def test_repeated_import_deduplicates_across_different_batch_boundaries(node: Node) -> None:
     async with AsyncClient([node.config.http_url]) as client:
         await client.create_stream("copy")
         for end, pauses, repeated in (4, {4}, 0), (6, {1, 3, 5}, 4), (6, {6}, 6):

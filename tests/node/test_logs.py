@@ -26,7 +26,7 @@ print("after", file=sys.stderr, flush=True)
 """
 
 
-def test_the_log_goes_on_in_a_new_file_where_the_old_one_was_moved_away(tmp_path: Path) -> None:
+def test_log_file_is_reopened_after_rotation(tmp_path: Path) -> None:
     with (tmp_path / "node.log").open("ab") as log:
         subprocess.run([sys.executable, "-c", ROTATED], cwd=tmp_path, stderr=log, check=True)
     assert (tmp_path / "node.log.1").read_text() == "before\n"
@@ -45,7 +45,7 @@ class Loop:
         self.others.append(context)
 
 
-def test_failures_to_accept_are_told_once_in_a_while(caplog: pytest.LogCaptureFixture) -> None:
+def test_accept_failures_are_logged_with_rate_limiting(caplog: pytest.LogCaptureFixture) -> None:
     loop, handle = Loop(), LoopErrors()
     with caplog.at_level(logging.ERROR):
         for _ in range(1000):
@@ -56,7 +56,7 @@ def test_failures_to_accept_are_told_once_in_a_while(caplog: pytest.LogCaptureFi
     assert loop.others == []
 
 
-def test_other_errors_of_a_loop_are_told_as_ever() -> None:
+def test_other_event_loop_errors_are_logged_as_usual() -> None:
     loop, handle = Loop(), LoopErrors()
     others: list[dict[str, Any]] = [
         {"message": "a task failed", "exception": ValueError()},
@@ -67,7 +67,7 @@ def test_other_errors_of_a_loop_are_told_as_ever() -> None:
     assert loop.others == others
 
 
-def test_what_strangers_cause_is_told_once_in_a_while_with_a_count() -> None:
+def test_errors_caused_by_unknown_clients_are_rate_limited_with_a_count() -> None:
     limit = RateLimit()
 
     def passes(second: float, event: str, name: str = "cute_logger.x") -> dict[str, Any] | None:

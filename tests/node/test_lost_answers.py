@@ -6,7 +6,7 @@ from cute_logger.client import AsyncClient
 from support.lossy_proxy import LossyProxy
 
 
-async def test_a_deletion_whose_answer_was_lost_is_done(node) -> None:
+async def test_deletion_succeeds_despite_a_lost_response(node) -> None:
     await node.create("orders")
     async with (
         LossyProxy(node.config.http, b"DELETE /v1/streams", lose=1) as proxy,

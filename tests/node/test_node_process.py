@@ -104,7 +104,7 @@ async def test_a_signal_ends_waiting_reads_and_the_process_with_status_0(
             assert [r["value"] for r in (await response.json())["records"]] == ["kept"]
 
 
-async def test_sighup_makes_it_read_its_settings_again(tmp_path, ports) -> None:
+async def test_sighup_reloads_the_settings(tmp_path, ports) -> None:
     base_url = f"http://127.0.0.1:{ports[0]}"
     file = tmp_path / "node.toml"
     file.write_text("polls_max = 5")
@@ -168,7 +168,7 @@ def open_files(pid: int) -> int:
     return len(os.listdir(f"/proc/{pid}/fd"))
 
 
-async def test_a_node_that_can_accept_nobody_says_so_once(tmp_path, ports) -> None:
+async def test_node_that_cannot_accept_connections_logs_it_once(tmp_path, ports) -> None:
     base_url = f"http://127.0.0.1:{ports[0]}"
     async with process(tmp_path / "n1", ports) as founder:
         async with aiohttp.ClientSession() as session:

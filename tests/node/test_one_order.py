@@ -147,7 +147,7 @@ async def test_an_entry_too_large_for_a_page_comes_in_parts(node, log, monkeypat
     assert problem["field"] == "within"
 
 
-async def test_keys_and_headers_filter_and_the_place_moves_on(node, log):
+async def test_key_and_header_filters_advance_the_cursor(node, log):
     kinds = ["Paid", "Sent", "a,b", "c\\", ""]
     for number in range(10):
         headers = {"type": kinds[number % 5], "by me": str(number % 2)}
@@ -169,7 +169,7 @@ async def test_keys_and_headers_filter_and_the_place_moves_on(node, log):
     assert nothing["next"] >= last.index
 
 
-async def test_times_stand_for_entries(node, log):
+async def test_time_bounds_select_entries(node, log):
     for number in range(6):
         await log.produce(NAMES[number % 3], str(number), timestamp=1_800_000_000_000 + number)
     moment = datetime.fromtimestamp(1_800_000_000.004, UTC)
@@ -182,7 +182,7 @@ async def test_times_stand_for_entries(node, log):
     assert len(await log.read_log("o-*", until="end")) == 6
 
 
-async def test_from_time_and_to_time_choose_records_wherever_they_are(node, log):
+async def test_from_time_and_to_time_filter_records_regardless_of_position(node, log):
     base = 1_800_000_000_000
     for number in (4, 0, 5, 2, 1, 3):
         await log.produce(NAMES[number % 3], str(number), timestamp=base + number)
@@ -213,7 +213,7 @@ async def test_partitions_and_kafka_batches_take_part(node, log):
     assert (record["key"], record["id"]) == (b"\xff", (await log.stream("topic@1")).id)
 
 
-async def test_a_trim_is_a_gap_only_to_who_had_not_come_so_far(node, log):
+async def test_trim_is_a_gap_only_for_readers_that_had_not_reached_it(node, log):
     indexes = [(await log.produce("o-a", "x" * 3000)).index for _ in range(12)]
     for before in (2, 5, 7, 12):  # within a segment, at its end, and all
         await log.trim("o-a", before)
@@ -254,7 +254,7 @@ async def test_a_deleted_stream_is_a_gap_and_its_successor_another_stream(node, 
     assert (gap["stream"], gap["through"], gap["why"]) == (None, lost.index, "forgotten")
 
 
-async def test_a_rebuild_resumes_from_its_place_and_hears_only_of_new_losses(node, log):
+async def test_rebuild_resumes_from_its_cursor_and_sees_only_new_gaps(node, log):
     for name in NAMES * 3:
         await log.produce(name, name)
     await log.delete_stream("o-b")
@@ -278,7 +278,7 @@ async def test_a_rebuild_resumes_from_its_place_and_hears_only_of_new_losses(nod
             await anew.read_log("o-*", "yesterday")
 
 
-async def test_a_place_resumes_in_the_middle_of_an_entry(log, monkeypatch):
+async def test_cursor_resumes_in_the_middle_of_an_entry(log, monkeypatch):
     monkeypatch.setattr(log_pages, "ENTRY_BYTES_MAX", 1000)
     await log.transact([TxAppend(name, [name * 100] * 2) for name in NAMES * 3])
     first = await log.read_log_page("o-*")
@@ -286,7 +286,7 @@ async def test_a_place_resumes_in_the_middle_of_an_entry(log, monkeypatch):
     assert first.records + await log.read_log("o-*", first.cursor) == await log.read_log("o-*")
 
 
-async def test_compaction_leaves_every_record_in_its_place(node, log):
+async def test_compaction_preserves_the_global_order(node, log):
     await log.create_stream("o-state", COMPACTED)
     for number in range(60):
         key = f"k{number}" if number % 3 else "same"
@@ -306,7 +306,7 @@ async def test_compaction_leaves_every_record_in_its_place(node, log):
         assert places(await log.read_log("o-*", after, until, order="desc")) == some[::-1]
 
 
-async def test_a_tail_takes_in_new_streams_and_hears_of_gaps(node, log):
+async def test_tail_includes_new_streams_and_reports_gaps(node, log):
     await log.produce("o-a", "old")
     tail = log.tail_log(["o-*"])
     assert (await anext(tail)).value == b"old"
@@ -359,13 +359,13 @@ async def test_the_blocking_client_reads_and_follows(node, log):
         ("streams=*", "streams"),
     ],
 )
-async def test_what_is_not_understood_is_named(node, query, field, monkeypatch):
+async def test_invalid_log_request_error_names_the_problem(node, query, field, monkeypatch):
     monkeypatch.setattr(log_pages, "STREAMS_MAX", 3 if query == "streams=*" else 9)
     problem = await node.refused("GET", f"/v1/log?{query}", "invalid_request")
     assert problem["field"] == field
 
 
-async def test_a_restore_to_a_moment_keeps_the_order_up_to_it(node, log, tmp_path):
+async def test_point_in_time_restore_keeps_the_global_order(node, log, tmp_path):
     place, calls = Folder(str(tmp_path / "backups")), BackupCalls(log)
     await log.produce("o-a", "in the first backup")
     await taking.take(calls, place, BAR)

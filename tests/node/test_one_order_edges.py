@@ -18,7 +18,7 @@ from .test_one_order import COMPACTED, compact, log, node, page, values  # noqa:
 from .test_one_order_open import follow_log
 
 
-async def test_a_page_downwards_goes_on_below_its_place_after_a_compaction(node, log):
+async def test_descending_page_continues_below_its_cursor_after_compaction(node, log):
     await log.create_stream("o-state", COMPACTED)
     indexes = [
         (await log.produce("o-state", "x" * 1000, key="same" if number % 5 else f"k{number}")).index
@@ -44,7 +44,7 @@ async def test_emptied_offsets_do_not_hold_back_a_record_of_a_transaction(node, 
         assert found == [each for each in before if each in found]
 
 
-async def test_one_readers_place_within_an_entry_does_not_move_anothers(node, log):
+async def test_cursors_within_an_entry_are_independent(node, log):
     first = await log.produce("o-a", "1")
     second = await log.produce("o-a", ["2", "3"])
     within = f"{second.index}.0.{second.stream_id.rpartition('-')[2]}.2"
@@ -52,15 +52,13 @@ async def test_one_readers_place_within_an_entry_does_not_move_anothers(node, lo
     assert values(await log.read_log("o-*", second.index - 1)) == ["2", "3"]
 
 
-async def test_a_place_within_an_entry_that_the_node_lacks_is_not_dropped(node):
+async def test_cursor_within_an_entry_the_node_lacks_is_not_dropped(node):
     query = {"after": 1, "within": "1000000.0.1.5"}
     await node.refused("GET", "/v1/log", "not_caught_up", params=query)
 
 
 @pytest.mark.parametrize("way", ["asc", "desc"])
-async def test_a_node_that_may_lack_the_end_of_a_range_does_not_leave_it_out(
-    node, log, monkeypatch, way
-):
+async def test_node_that_may_lack_the_end_of_a_range_refuses_the_read(node, log, monkeypatch, way):
     index = (await log.produce("o-a", "1")).index
     assert len((await page(node, until=10**6, order=way))["records"]) == 1
 
@@ -90,7 +88,7 @@ def test_only_a_pattern_with_a_partition_looks_at_its_number(patterns, matched):
     assert [*filter(Patterns(patterns).match, names)] == matched.split()
 
 
-async def test_a_stream_that_began_behind_the_range_leaves_no_gap_in_it(node, log):
+async def test_stream_created_after_the_range_leaves_no_gap_in_it(node, log):
     first, last = [(await log.produce("o-a", value)).index for value in "12"]
     began = (await log.produce("o-b", "deleted")).index
     await log.produce("o-c", "trimmed")
@@ -108,7 +106,7 @@ async def test_a_stream_that_began_behind_the_range_leaves_no_gap_in_it(node, lo
         await log.read_log("o-*", first, began)
 
 
-async def test_the_deletion_of_an_emptied_stream_removes_nothing_more(node, log):
+async def test_deleting_an_emptied_stream_adds_no_gap(node, log):
     first, *_ = [await log.produce("o-a", value) for value in "123"]
     await log.produce("o-b", "trimmed before the reader began")
     await log.trim("o-b", 1)

@@ -46,7 +46,7 @@ def texts(events: list[Event]) -> list[str]:
     return [each.fields["value"] for each in events if each.kind == "record"]
 
 
-async def test_only_the_end_of_an_entry_has_an_id_and_it_resumes_there(node, log):
+async def test_event_ids_mark_entry_ends_and_resume_there(node, log):
     first = await log.transact([TxAppend("o-b", ["1", "2"]), TxAppend("o-a", "3")])
     async with follow_log(node) as events:
         assert await events.next() == ("heartbeat", {"next": 0}, "0")
@@ -62,7 +62,7 @@ async def test_only_the_end_of_an_entry_has_an_id_and_it_resumes_there(node, log
     await idle(node)
 
 
-async def test_a_gap_is_told_once_and_not_to_who_wants_what_is_kept(node, log, monkeypatch):
+async def test_gap_is_reported_once_and_not_when_reading_retained_records(node, log, monkeypatch):
     monkeypatch.setattr(log_events, "PAGE_RECORDS", 1)
     first, *_ = [await log.produce("o-b", str(number)) for number in range(4)]
     await log.produce("o-a", "lost")
@@ -148,7 +148,7 @@ async def test_a_lease_fences_and_a_late_commit_does_not_go_back(node, log):
     await node.refused("POST", f"{path}/jobs", "unknown_stream", json={"member": "w", "take": 1})
 
 
-async def test_a_consumer_hears_of_a_gap_and_moves_on_while_nothing_matches(node, log, monkeypatch):
+async def test_consumer_sees_a_gap_and_advances_while_nothing_matches(node, log, monkeypatch):
     monkeypatch.setattr(consumer, "IDLE_COMMIT_S", 0)
     index = (await log.produce("o-a", "filtered out")).index
     async with log.consume_log("o-*", group="g", key="none") as taken:
@@ -161,7 +161,7 @@ async def test_a_consumer_hears_of_a_gap_and_moves_on_while_nothing_matches(node
             await anext(taken)
 
 
-async def test_who_skips_a_gap_logs_it(log, caplog):
+async def test_skipped_gap_is_logged(log, caplog):
     first = await log.produce("o-a", "done")
     await log.commit_offset("g", "@o-*", first.index)
     await log.produce("o-a", ["lost", "kept"])

@@ -41,7 +41,7 @@ async def cute(*arguments: object) -> None:
 
 
 @pytest.mark.parametrize("limit", [256, 1024, 4096, 5120, 65_536, 1 << 20])
-def test_shares_fit_into_the_limit(limit: int) -> None:
+def test_descriptor_shares_fit_the_open_file_limit(limit: int) -> None:
     shares = descriptors.descriptor_shares(limit)
     files = descriptors.OWN_FILES + shares.stores + descriptors.FILES_PER_TREE * shares.trees
     sockets = 3 * shares.strangers + shares.connections + shares.refused + shares.forwards

@@ -17,20 +17,20 @@ OF_HTTP = re.compile(
 )
 
 
-def test_it_is_openapi() -> None:
+def test_document_is_valid_openapi() -> None:
     assert not list(OpenAPIV31SpecValidator(DOCUMENT).iter_errors())
 
 
-def test_operations_have_names_of_their_own() -> None:
+def test_operation_ids_are_unique() -> None:
     names = [each["operationId"] for path in DOCUMENT["paths"].values() for each in path.values()]
     assert len(set(names)) == len(names) >= 35
 
 
-async def test_every_node_serves_it(node) -> None:
+async def test_every_node_serves_the_openapi_document(node) -> None:
     assert await node.call("GET", "/v1/openapi.json", status=200) == DOCUMENT
 
 
-async def test_answers_are_as_it_says(node) -> None:
+async def test_responses_match_the_openapi_document(node) -> None:
     await node.create("orders")
     await node.append("orders", "a", None)
     for page in (await node.read("orders"), await node.read("orders", offset=2)):

@@ -14,7 +14,7 @@ LINKS = re.compile(r'(?:href|src)="([^"]+)"')
 IMPORTS = re.compile(r'from "([^"]+)"')
 
 
-async def test_whatever_the_page_names_is_served(node) -> None:
+async def test_every_asset_of_the_web_ui_is_served(node) -> None:
     async with node.http.get(node.url("/")) as response:
         assert response.status == 200
         assert response.content_type == "text/html"
@@ -36,7 +36,7 @@ async def test_whatever_the_page_names_is_served(node) -> None:
     assert len(seen) > 20
 
 
-async def test_runbooks_open_and_lead_nowhere_else(node) -> None:
+async def test_runbooks_are_served_and_their_links_resolve(node) -> None:
     """Under the paths that `cute doctor`, alerts, logs and the page name."""
     verdict = (files("cute_logger.node") / "ui/verdict.js").read_text()
     named = re.findall('"([a-z-]+)"', "".join(re.findall("runbook: .*", verdict)))
@@ -53,7 +53,7 @@ async def test_runbooks_open_and_lead_nowhere_else(node) -> None:
     assert {f"/docs/runbooks/{page.name}" for page in PAGES.glob("*.md")} <= seen
 
 
-async def test_a_file_that_a_browser_has_is_not_sent_again(node) -> None:
+async def test_cached_file_is_not_sent_again(node) -> None:
     address = node.url("/page/main.js")
     async with node.http.get(address) as response:
         headers = {"If-None-Match": response.headers["ETag"]}
@@ -63,11 +63,11 @@ async def test_a_file_that_a_browser_has_is_not_sent_again(node) -> None:
 
 
 @pytest.mark.parametrize("name", ["nothing.js", "../config.py", "..%2Fconfig.py", "%2Fetc%2Fhosts"])
-async def test_nothing_but_the_page_is_served(node, name: str) -> None:
+async def test_only_web_ui_files_are_served(node, name: str) -> None:
     await node.refused("GET", f"/page/{name}", "not_found")
 
 
-async def test_the_page_of_another_node_may_ask(node) -> None:
+async def test_cors_allows_the_web_ui_of_another_node(node) -> None:
     port = node.config.http[1]
     for origin in (f"http://127.0.0.1:{port}", f"http://localhost:{port}"):
         headers = {
@@ -85,7 +85,7 @@ async def test_the_page_of_another_node_may_ask(node) -> None:
         assert "Access-Control-Allow-Origin" not in response.headers
 
 
-async def test_a_node_tells_its_last_half_hour(node) -> None:
+async def test_node_reports_its_last_half_hour(node) -> None:
     await node.create("orders")
     path = "/v1/cluster/members/n1"
 

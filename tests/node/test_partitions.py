@@ -44,7 +44,7 @@ async def clicks(node):
     return node
 
 
-async def test_commands_read_all_of_them(clicks) -> None:
+async def test_commands_read_all_partitions(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute("read", "clicks", *server)
     wanted = [f"{name} {letter}" for name in NAMES for letter in "ab"]
@@ -67,7 +67,7 @@ async def test_commands_read_all_of_them(clicks) -> None:
     await tail.communicate()
 
 
-async def test_deletion_asks_about_all_of_them(clicks, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deletion_confirms_all_partitions(clicks, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = io.StringIO("n\n")
     answers.isatty = lambda: True  # type: ignore[method-assign]
     monkeypatch.setattr("sys.stdin", answers)
@@ -76,7 +76,7 @@ async def test_deletion_asks_about_all_of_them(clicks, monkeypatch: pytest.Monke
     assert (await clicks.read("clicks"))["high_watermark"] == 2
 
 
-async def test_a_key_is_found_in_each_of_them(clicks) -> None:
+async def test_key_is_found_in_every_partition(clicks) -> None:
     server = ["--server", clicks.config.http_url]
 
     async def append(stream: str, value: str | None, timestamp: int) -> None:
@@ -94,7 +94,9 @@ async def test_a_key_is_found_in_each_of_them(clicks) -> None:
     assert "the key was deleted" in (await cute("get", "clicks", "c7", *server)).stderr
 
 
-async def test_an_offset_is_read_where_it_exists(clicks, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_offset_is_read_from_the_partitions_that_have_it(
+    clicks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server = ["--server", clicks.config.http_url]
     for value in "cd":
         await clicks.append("clicks@1", value)
@@ -110,7 +112,7 @@ async def test_an_offset_is_read_where_it_exists(clicks, monkeypatch: pytest.Mon
     assert "an offset belongs to one partition: cute tail clicks@1 --from 3" in refused.stderr
 
 
-async def test_http_says_what_is_elsewhere(clicks) -> None:
+async def test_http_responses_list_the_other_partitions(clicks) -> None:
     path = "/v1/streams/clicks"
     assert (await clicks.call("GET", path, status=200))["partitions"] == NAMES
     assert (await clicks.read("clicks"))["partitions"] == NAMES
@@ -122,7 +124,9 @@ async def test_http_says_what_is_elsewhere(clicks) -> None:
 
 
 @pytest.mark.parametrize("way", ["read", "tail", "consume", "produce"])
-async def test_python_says_so_once(clicks, way: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_python_client_warns_once_about_other_partitions(
+    clicks, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
     caplog.set_level(logging.WARNING)
     async with AsyncClient([clicks.config.http_url]) as log:
         for _ in range(2):
@@ -140,7 +144,7 @@ async def test_python_says_so_once(clicks, way: str, caplog: pytest.LogCaptureFi
         assert line.endswith("clicks@1 to clicks@2")
 
 
-async def test_a_key_is_put_where_kafkas_clients_put_it(clicks) -> None:
+async def test_key_partitioning_matches_kafka_clients(clicks) -> None:
     keys = [b"", *(f"key-{number}"[: number % 9].encode() for number in range(200))]
     for key in keys:
         assert partition_of(key, 3) == (murmur2(key) & 0x7FFFFFFF) % 3
@@ -159,7 +163,7 @@ async def test_a_key_is_put_where_kafkas_clients_put_it(clicks) -> None:
         (4, [[0], [1], [2], []], "has 4 partitions, and the input has records for the first 3"),
     ],
 )
-async def test_an_import_keeps_partitions_or_says_so(
+async def test_import_keeps_partitions_or_warns(
     clicks, count: int, sources: list[list[int]], note: str
 ) -> None:
     server = ["--server", clicks.config.http_url]
@@ -176,7 +180,7 @@ async def test_an_import_keeps_partitions_or_says_so(
             assert [record.value for record in await log.read(name)] == wanted
 
 
-async def test_a_count_from_the_end_is_said_to_be_of_each(clicks) -> None:
+async def test_negative_offset_is_reported_as_per_partition(clicks) -> None:
     server = ["--server", clicks.config.http_url]
     read = await cute_here("read", "clicks", "--from", "-1", *server)
     assert len(read.stdout.splitlines()) == 3

@@ -41,11 +41,11 @@ CASES = [(status, code) for status, codes in CONTRACT.items() for code in sorted
 
 
 @pytest.mark.parametrize(("status", "code"), CASES)
-def test_the_contracts_codes_have_the_contracts_status(status, code) -> None:
+def test_error_codes_have_the_documented_status(status, code) -> None:
     assert TABLE[code].status == status
 
 
-def test_beyond_the_contract_there_are_few_codes() -> None:
+def test_few_error_codes_exist_beyond_the_api_contract() -> None:
     extra = TABLE.keys() - {code for _, code in CASES}
     assert extra == {
         "not_found",
@@ -72,7 +72,7 @@ def test_a_problem_has_all_members_and_only_an_unknown_outcome_may_be_written(co
     assert ("Retry-After" in response.headers) is (response.status in (429, 503))
 
 
-def test_a_fact_never_hides_a_member() -> None:
+def test_fact_never_overrides_a_standard_problem_member() -> None:
     response = problem_response(Problem("no_leader", "why", status="odd"), "r-1")
     assert json.loads(bytes(response.body))["status"] == 503
 
@@ -99,6 +99,6 @@ def test_a_replication_error_keeps_its_facts() -> None:
 
 
 @pytest.mark.parametrize(("writes", "code"), [(True, "outcome_unknown"), (False, "not_ready")])
-def test_what_nobody_expected_is_unknown_for_writes_and_refused_for_reads(writes, code) -> None:
+def test_unexpected_error_is_unknown_for_writes_and_refused_for_reads(writes, code) -> None:
     assert problem_of(ZeroDivisionError("secret"), writes=writes).code == code
     assert "secret" not in problem_of(ZeroDivisionError("secret"), writes=writes).detail

@@ -17,7 +17,7 @@ def parse(query: str, wanted: type[Query] = ReadQuery) -> Any:
     return asyncio.run(read_query(make_mocked_request("GET", f"/?{query}"), wanted))
 
 
-def test_the_defaults_are_the_contracts() -> None:
+def test_query_defaults_match_the_api_contract() -> None:
     query = parse("")
     assert (query.limit, query.max_bytes, query.wait_ms) == (500, 1_048_576, 0)
     assert (query.order, query.consistency) == ("asc", "local")
@@ -58,7 +58,7 @@ def test_redirect_is_known_to_every_request() -> None:
         ("Limit=1", "Limit", "'limit'"),
     ],
 )
-def test_a_refusal_names_the_parameter_what_came_and_what_is_wanted(query, field, detail) -> None:
+def test_error_names_the_parameter_and_the_expected_and_actual_values(query, field, detail) -> None:
     with pytest.raises(Problem) as refused:
         parse(query)
     assert refused.value.code == "invalid_request"
@@ -66,13 +66,13 @@ def test_a_refusal_names_the_parameter_what_came_and_what_is_wanted(query, field
     assert detail in refused.value.detail
 
 
-def test_an_unknown_parameter_names_the_nearest() -> None:
+def test_unknown_parameter_suggests_the_closest_one() -> None:
     with pytest.raises(Problem) as refused:
         parse("consistancy=local")
     assert refused.value.facts["nearest"] == "consistency"
 
 
-def test_a_time_in_ms_is_no_offset_to_end_at() -> None:
+def test_until_refuses_a_timestamp_as_an_offset() -> None:
     now = time.time_ns() // 1_000_000
     with pytest.raises(Problem) as refused:
         parse(f"timestamp=-1h&until={now}")

@@ -73,7 +73,7 @@ async def test_pages_are_the_same_with_an_index_and_scan_nothing(node, monkeypat
             await log.read("s", 0, key="k7")
 
 
-async def test_a_reader_by_index_goes_on_to_wait_for_its_key(node) -> None:
+async def test_indexed_read_continues_waiting_for_its_key(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await filled(log)
         await indexed(node, log)
@@ -90,7 +90,7 @@ async def test_a_reader_by_index_goes_on_to_wait_for_its_key(node) -> None:
 @pytest.mark.parametrize(
     ("way", "has_index"), [("read", False), ("get", False), ("Unchanged", False), ("read", True)]
 )
-async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_index) -> None:
+async def test_key_lookup_without_an_index_warns_once(node, caplog, way, has_index) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await filled(log)
         if has_index:
@@ -111,7 +111,7 @@ async def test_a_stream_without_an_index_says_so_once(node, caplog, way, has_ind
     )
 
 
-async def test_a_condition_needs_a_task_only_if_it_cannot_be_judged_at_once(
+async def test_condition_needs_a_task_only_if_it_cannot_be_checked_immediately(
     node, monkeypatch
 ) -> None:
     monkeypatch.setattr(mapped, "page_faults", lambda: 0)

@@ -24,7 +24,7 @@ def settings(node: Any, **changes: Any) -> Callable[[], NodeConfig]:
     return lambda: replace(node.context.config, **changes)
 
 
-async def test_new_limits_count_at_once(node) -> None:
+async def test_reloaded_limits_apply_immediately(node) -> None:
     await node.create("orders")
     await node.append("orders", "x" * 5000)
     await reload(node.context, settings(node, body_bytes_max=4096))
@@ -39,7 +39,7 @@ async def test_new_limits_count_at_once(node) -> None:
     await node.append("orders", "x")
 
 
-async def test_the_replica_goes_by_new_periods_and_limits(node) -> None:
+async def test_replica_applies_reloaded_periods_and_limits(node) -> None:
     changes = {"append_period": 60, "check_quorum": 4000, "clock_offset_max": 999}
     changes |= {"cache_bytes": 1 << 21, "wal_segment_bytes": 1 << 20, "scrub_pause": 5000}
     await reload(node.context, settings(node, **changes))
@@ -50,7 +50,7 @@ async def test_the_replica_goes_by_new_periods_and_limits(node) -> None:
     assert changes.items() >= {name: told[name] for name in told.keys() & changes}.items()
 
 
-async def test_a_mistake_changes_nothing_and_is_told(node, tmp_path, caplog) -> None:
+async def test_invalid_reload_changes_nothing_and_is_reported(node, tmp_path, caplog) -> None:
     before = node.context.config
 
     def read() -> NodeConfig:
@@ -64,7 +64,7 @@ async def test_a_mistake_changes_nothing_and_is_told(node, tmp_path, caplog) -> 
     assert node.context.config is before
 
 
-async def test_what_needs_a_restart_waits_for_it(node, caplog) -> None:
+async def test_restart_only_settings_are_not_reloaded(node, caplog) -> None:
     before = node.context.config
     await reload(node.context, settings(node, http=("127.0.0.1", 1), polls_max=7))
     assert node.context.config == replace(before, polls_max=7)

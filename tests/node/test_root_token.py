@@ -29,12 +29,12 @@ def file(tmp_path) -> Path:
     return path
 
 
-def test_there_is_none_without_the_setting() -> None:
+def test_no_root_token_without_the_setting() -> None:
     assert root_tokens(CONFIG) == []
 
 
 @pytest.mark.parametrize("end", [b"", b"\n", b"\r\n", b" \n\n"])
-def test_it_is_the_file_s_only_line(file, end, caplog) -> None:
+def test_root_token_is_the_only_line_of_its_file(file, end, caplog) -> None:
     file.write_bytes(b"s3cret" + end)
     assert token_in(file) == "s3cret"
     assert not caplog.records
@@ -44,7 +44,7 @@ def test_it_is_the_file_s_only_line(file, end, caplog) -> None:
     "content",
     [b"", b"\n", b"s3cret\nother\nthird\n", b"s3 cret", b" s3cret", b"s3cret\xff", b"x" * 1025],
 )
-def test_what_is_no_such_line_is_refused_without_showing_it(file, content) -> None:
+def test_invalid_token_file_is_refused_without_showing_its_content(file, content) -> None:
     file.write_bytes(content)
     with pytest.raises(ConfigError) as refused:
         token_in(file)
@@ -53,7 +53,7 @@ def test_what_is_no_such_line_is_refused_without_showing_it(file, content) -> No
 
 
 @pytest.mark.parametrize("content", [b'"s3cret"', b"'s3cret'\n", b"CUTE_TOKEN=s3cret", b"token=s3"])
-def test_quotes_and_a_name_in_front_are_warned_of(file, content, caplog) -> None:
+def test_quotes_or_a_name_prefix_cause_a_warning(file, content, caplog) -> None:
     file.write_bytes(content)
     assert token_in(file) == content.decode().strip()
     assert "are treated as part of the token" in caplog.text
@@ -66,7 +66,7 @@ def test_a_token_may_have_quotes_and_equals_signs_of_its_own(file) -> None:
         assert token_in(file) == token
 
 
-def test_a_file_that_all_may_read_is_warned_of(file, caplog) -> None:
+def test_world_readable_token_file_causes_a_warning(file, caplog) -> None:
     file.write_bytes(b"s3cret")
     file.chmod(0o644)
     with caplog.at_level(logging.WARNING):
@@ -75,7 +75,7 @@ def test_a_file_that_all_may_read_is_warned_of(file, caplog) -> None:
     assert vars(record)["path"] == str(file)
 
 
-async def test_a_node_does_not_start_without_the_file_it_was_told_of(tmp_path) -> None:
+async def test_node_does_not_start_without_its_configured_token_file(tmp_path) -> None:
     path = tmp_path / "nowhere"
     flags = [f"--{name}={value}" for name, value in FLAGS.items()]
     ended = await cute("node", *flags, f"--root-token-file={path}")

@@ -49,7 +49,7 @@ async def log(node) -> AsyncIterator[AsyncClient]:
         yield log
 
 
-async def test_a_decision_holds_until_its_query_matches_again(log: AsyncClient) -> None:
+async def test_query_condition_holds_until_the_query_matches_again(log: AsyncClient) -> None:
     await log.produce("school", [event("Opened", "course:1"), event("Joined", "course:1", "ann")])
     seen = await log.query("school", COURSE, {"tag": "bob"})
     assert (offsets(seen), seen.high_watermark, seen.condition.after) == ([1], 2, 1)
@@ -79,7 +79,7 @@ async def test_a_transaction_has_a_query_for_each_append(log: AsyncClient) -> No
     assert (await log.stream("mail")).high_watermark == 1
 
 
-async def test_of_many_who_decide_at_once_as_many_win_as_the_rule_allows(cluster) -> None:
+async def test_concurrent_query_conditions_admit_only_the_allowed_winners(cluster) -> None:
     async def join(node, student: str) -> None:
         async with AsyncClient([node.config.http_url]) as log:
             while len((seen := await log.query("school", COURSE)).records) < 3:
@@ -96,7 +96,7 @@ async def test_of_many_who_decide_at_once_as_many_win_as_the_rule_allows(cluster
         assert offsets(await log.query("school", COURSE, consistency="linearizable")) == [0, 1, 2]
 
 
-async def test_all_pages_show_one_moment(log: AsyncClient) -> None:
+async def test_all_pages_come_from_one_snapshot(log: AsyncClient) -> None:
     await log.produce("school", [event("Joined", "course:1")] * 5)
     pages = []
     async for page in log.query_pages("school", COURSE, limit=2):
@@ -108,7 +108,9 @@ async def test_all_pages_show_one_moment(log: AsyncClient) -> None:
     assert [offsets(page) async for page in resumed] == [[2, 3, 4]]
 
 
-async def test_a_result_that_was_cut_short_promises_only_what_it_has(log: AsyncClient) -> None:
+async def test_truncated_result_condition_covers_only_the_returned_records(
+    log: AsyncClient,
+) -> None:
     await log.produce("school", [event("Joined", "course:1")] * 3 + [event("Opened")])
     oldest = await log.query("school", COURSE, limit=2)
     newest = await log.query("school", COURSE, limit=2, order="desc")
@@ -121,7 +123,7 @@ async def test_a_result_that_was_cut_short_promises_only_what_it_has(log: AsyncC
         await log.query("school", COURSE, after=0)
 
 
-async def test_a_range_of_time_goes_by_each_record(node, log: AsyncClient) -> None:
+async def test_time_range_applies_to_each_record(node, log: AsyncClient) -> None:
     now = datetime.now(UTC)
     ages = (60, 8, 30, 1, 6)
     stamps = [int((now - timedelta(minutes=age)).timestamp() * 1000) for age in ages]
@@ -160,7 +162,7 @@ async def test_a_value_has_the_type_that_it_is_written_in(log: AsyncClient) -> N
         await log.transact([TxAppend("school", "", only_if=NoMatch.any({"key": b"\xff"}))])
 
 
-async def test_the_blocking_client_and_a_query_too_long_for_an_address(node, log) -> None:
+async def test_blocking_client_sends_a_query_too_long_for_a_url(node, log) -> None:
     items = [[("tag", [f"course:{a}.{b}" for b in range(20)])] for a in range(100)]
 
     def run() -> None:
@@ -176,7 +178,7 @@ async def test_the_blocking_client_and_a_query_too_long_for_an_address(node, log
     await asyncio.to_thread(run)
 
 
-async def test_what_is_not_understood_is_named(node, log: AsyncClient) -> None:
+async def test_invalid_query_error_names_the_problem(node, log: AsyncClient) -> None:
     many = [[{"index": "tag", "in": ["a"] * 100}]] * 21
     for query, field in [
         ([], "any"),

@@ -78,14 +78,14 @@ async def test_all_answers_about_a_stream_carry_its_id(orders) -> None:
         assert response.headers["Cute-Stream-Id"] == known
 
 
-async def test_another_streams_id_is_its_own(orders) -> None:
+async def test_recreated_stream_has_a_new_id(orders) -> None:
     before, after = await make_again(orders)
     assert before != after
     assert before.startswith(f"{orders.replica.status.cluster_id}-")
 
 
 @pytest.mark.parametrize("path", [STREAM, RECORDS, f"{STREAM}/keys/k", POSITION])
-async def test_who_names_the_stream_is_told_that_it_is_another_one(orders, path: str) -> None:
+async def test_stale_stream_id_is_refused(orders, path: str) -> None:
     before, after = await make_again(orders)
     named = [{"params": {"stream_id": before}}, {"headers": {"Cute-Stream-Id": before}}]
     for options in named:
@@ -94,7 +94,7 @@ async def test_who_names_the_stream_is_told_that_it_is_another_one(orders, path:
     assert len((await orders.read("orders", stream_id=after))["records"]) == 8
 
 
-async def test_a_read_that_waits_does_not_go_on_in_another_stream(orders) -> None:
+async def test_waiting_read_does_not_continue_in_a_recreated_stream(orders) -> None:
     async def poll() -> dict:
         query = {"offset": 5, "wait_ms": 30_000}
         return await orders.refused("GET", RECORDS, "stream_replaced", params=query)
@@ -115,7 +115,7 @@ async def test_a_commit_belongs_to_the_stream_it_was_meant_for(orders) -> None:
     await orders.call("PUT", POSITION, status=200, json=commit | {"stream_id": after})
 
 
-async def test_a_repeated_transaction_tells_the_stream_it_appended_to(orders) -> None:
+async def test_duplicate_transaction_reports_the_original_stream_id(orders) -> None:
     appends = [{"stream": "orders", "records": [{"value": "f"}]}]
     options = {"json": {"appends": appends}, "headers": {"Idempotency-Key": "k"}}
     await orders.call("POST", "/v1/tx", status=200, **options)
@@ -126,7 +126,7 @@ async def test_a_repeated_transaction_tells_the_stream_it_appended_to(orders) ->
 
 
 @pytest.mark.parametrize("key", [None, b"k"])
-async def test_a_tail_does_not_go_on_in_another_stream(orders, log, key) -> None:
+async def test_tail_does_not_continue_in_a_recreated_stream(orders, log, key) -> None:
     await log.produce("orders", "f", key=b"k")
     async with aclosing(log.tail("orders", 0, key=key)) as records:
         async for record in records:
@@ -139,7 +139,7 @@ async def test_a_tail_does_not_go_on_in_another_stream(orders, log, key) -> None
     assert told.value.replaced_by == after
 
 
-async def test_pages_do_not_go_on_in_another_stream(orders, log) -> None:
+async def test_paging_does_not_continue_in_a_recreated_stream(orders, log) -> None:
     for order in ("asc", "desc"):
         async with aclosing(log.read_pages("orders", page_records=2, order=order)) as pages:
             await anext(pages)
@@ -148,7 +148,7 @@ async def test_pages_do_not_go_on_in_another_stream(orders, log) -> None:
                 await anext(pages)
 
 
-async def test_a_client_names_the_stream_it_means(orders, log) -> None:
+async def test_client_can_pin_a_stream_id(orders, log) -> None:
     page = await log.read_page("orders")
     lease = await log.lease("billing", "orders")
     before, after = await make_again(orders)
@@ -166,7 +166,7 @@ async def test_a_client_names_the_stream_it_means(orders, log) -> None:
     assert (await log.produce("orders", "i")).stream_id == after
 
 
-async def test_a_browser_does_not_come_back_to_the_middle_of_another_stream(orders) -> None:
+async def test_browser_does_not_resume_in_the_middle_of_a_recreated_stream(orders) -> None:
     """It sends the last event's id again by itself; the error takes that back."""
     headers = {"Accept": "text/event-stream"}
     async with orders.http.get(orders.url(RECORDS), headers=headers) as response:

@@ -42,7 +42,7 @@ async def work(node: Node, **body: Any) -> dict[str, Any]:
     return await node.call("POST", path, status=200, json=body)
 
 
-async def test_a_deleted_stream_comes_back_and_its_groups_go_on(
+async def test_deleted_stream_is_restored_and_its_groups_resume(
     node: Node, client: AsyncClient, backup
 ) -> None:
     """Its first records were trimmed before the backup was made."""
@@ -90,7 +90,9 @@ async def test_a_deleted_stream_comes_back_and_its_groups_go_on(
     assert (await client.stream("orders")).high_watermark == 5
 
 
-async def test_workers_do_no_job_again(node: Node, client: AsyncClient, backup) -> None:
+async def test_workers_repeat_no_job_after_a_stream_restore(
+    node: Node, client: AsyncClient, backup
+) -> None:
     await client.create_stream("mails")
     await client.produce("mails", [*"abcdef"])
     taken = await work(node, take=5)
@@ -102,7 +104,7 @@ async def test_workers_do_no_job_again(node: Node, client: AsyncClient, backup) 
     assert [job["record"]["value"] for job in again["jobs"]] == ["b", "d", "f"]
 
 
-async def test_what_was_trimmed_comes_back_under_another_name(client: AsyncClient, backup) -> None:
+async def test_trimmed_records_are_restored_under_another_name(client: AsyncClient, backup) -> None:
     await client.create_stream("orders")
     await client.produce("orders", [*"abcdef"])
     await client.commit_offset("billing", "orders", 1)
@@ -115,7 +117,7 @@ async def test_what_was_trimmed_comes_back_under_another_name(client: AsyncClien
     assert told["groups"] == [{"group": "billing", "stream": "trimmed", "offset": 1, "open": []}]
 
 
-async def test_one_partition_that_was_trimmed_comes_back(client: AsyncClient, backup) -> None:
+async def test_trimmed_partition_is_restored(client: AsyncClient, backup) -> None:
     await client.create_stream("clicks", partitions=2)
     await client.produce("clicks", [*"ab"])
     await client.produce("clicks@1", [*"xyz"])
@@ -125,7 +127,7 @@ async def test_one_partition_that_was_trimmed_comes_back(client: AsyncClient, ba
     assert [record.value async for record in client.read_iter("trimmed@1")] == [b"x", b"y"]
 
 
-def test_a_batch_has_room_for_all_of_its_records() -> None:
+def test_restore_batches_fit_the_body_limit() -> None:
     """Nodes refuse larger bodies: one large record comes alone, and headers count, too."""
     sizes = [10, BATCH_BYTES // 2, 10, 8 * BATCH_BYTES, 10]
     records = [StoredRecord(at, 0, None, b"", {"h": "x" * size}) for at, size in enumerate(sizes)]
@@ -133,7 +135,9 @@ def test_a_batch_has_room_for_all_of_its_records() -> None:
     assert found == [[0, 1, 2], [3], [4]]
 
 
-async def test_other_records_are_left_alone(client: AsyncClient, backup) -> None:
+async def test_restore_does_not_touch_a_stream_with_other_records(
+    client: AsyncClient, backup
+) -> None:
     await client.create_stream("orders")
     await client.produce("orders", [*"abc"])
     await backup("create")
@@ -145,7 +149,7 @@ async def test_other_records_are_left_alone(client: AsyncClient, backup) -> None
     assert "no backup" in await backup("restore-stream", "other", code=1)
 
 
-async def test_streams_of_one_name_are_told_apart(
+async def test_restore_distinguishes_streams_with_the_same_name(
     client: AsyncClient, backup, tmp_path: Path
 ) -> None:
     """Each was backed up twice, and once more after its deletion."""
@@ -166,7 +170,7 @@ async def test_streams_of_one_name_are_told_apart(
 
 
 @pytest.mark.parametrize("config", [{}, {"retention.ms": "3d"}])
-async def test_an_occupied_name_comes_with_the_way_to_the_old_stream(
+async def test_name_conflict_explains_how_to_restore_the_old_stream(
     client: AsyncClient, backup, config: dict[str, str]
 ) -> None:
     await client.create_stream("orders", config)
@@ -198,7 +202,7 @@ async def test_another_cluster_that_has_the_stream_is_named(
     assert (await backup("restore-stream", "orders", "--cluster-id", theirs))["records"] == 1
 
 
-async def test_a_finished_restore_leaves_groups_alone_and_tells_where_they_are(
+async def test_finished_restore_reports_groups_without_moving_them(
     node: Node, client: AsyncClient, backup, tmp_path: Path
 ) -> None:
     """One consumer is at work again; another was rewound, to rebuild its state."""
@@ -225,7 +229,7 @@ async def test_a_finished_restore_leaves_groups_alone_and_tells_where_they_are(
         assert (await anext(orders)).value == b"a"
 
 
-async def test_a_restore_that_broke_off_goes_on(
+async def test_interrupted_restore_resumes(
     client: AsyncClient, backup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It breaks off within the records, then before the group is placed."""

@@ -56,7 +56,7 @@ def test_what_retention_keeps_is_set_by_age_bytes_or_count() -> None:
 
 
 @pytest.mark.parametrize("name", [n for n, s in STREAM_SETTINGS.items() if not s.is_built])
-def test_a_setting_that_is_not_built_takes_nothing_but_its_default(name) -> None:
+def test_unimplemented_setting_accepts_only_its_default(name) -> None:
     with pytest.raises(SettingNotBuilt, match="not implemented") as refused:
         complete_stream_config({name: OTHER_THAN_DEFAULT[name]})
     assert refused.value.name == name
@@ -92,6 +92,6 @@ def test_a_value_out_of_range_is_refused(name, value) -> None:
     assert not isinstance(refused.value, SettingNotBuilt)
 
 
-def test_an_unknown_name_is_refused_with_the_nearest() -> None:
+def test_unknown_setting_suggests_the_closest_one() -> None:
     with pytest.raises(StreamConfigError, match=r"'segment\.bytes'"):
         complete_stream_config({"segment.byte": 1})

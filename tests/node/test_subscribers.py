@@ -64,7 +64,7 @@ async def test_pages_come_at_once_and_then_as_records_are_committed(node) -> Non
 
 
 @pytest.mark.parametrize(("offset", "expected"), [(1, [b"b", b"c"]), (-1, [b"c"]), (3, [])])
-async def test_where_to_begin(node, offset, expected) -> None:
+async def test_subscription_start_positions(node, offset, expected) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -110,7 +110,7 @@ async def test_nothing_is_sent_without_credit(node) -> None:
         assert page_of(await end.frame())[1] == [b"d"]
 
 
-async def test_empty_pages_tell_that_the_node_is_alive(node, monkeypatch) -> None:
+async def test_empty_pages_act_as_heartbeats(node, monkeypatch) -> None:
     monkeypatch.setattr("cute_logger.node.frames.codec.BEAT_S", 0.05)
     await node.create("orders")
     async with door(node.config.http) as end:
@@ -151,7 +151,7 @@ async def test_a_broken_credit_ends_the_connection(node) -> None:
         await end.until_closed()
 
 
-async def test_what_was_trimmed_ends_the_follow(node) -> None:
+async def test_trimmed_offset_ends_the_subscription(node) -> None:
     await node.create("orders")
     await node.append("orders", "a", "b")
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 2})
@@ -210,7 +210,7 @@ async def test_a_node_that_stops_says_so(node) -> None:
         assert (await end.frame()).problem()["code"] == "shutting_down"
 
 
-async def test_a_client_that_takes_nothing_holds_little_memory(node) -> None:
+async def test_client_that_reads_nothing_holds_little_memory(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -222,7 +222,7 @@ async def test_a_client_that_takes_nothing_holds_little_memory(node) -> None:
         assert len(await values_until(end, 12)) == 12
 
 
-async def test_a_tail_goes_through_the_door_and_skips_nothing(node) -> None:
+async def test_tail_over_frames_skips_nothing(node) -> None:
     await node.create("orders")
     got: list[bytes | None] = []
     async with AsyncClient([node.config.http_url]) as log:
@@ -261,7 +261,7 @@ async def test_a_tail_goes_on_at_another_node(cluster) -> None:
             assert len(second.server.feeds) + len(leader.server.feeds) == 1
 
 
-async def test_a_tail_tells_a_gap(node) -> None:
+async def test_tail_reports_a_gap(node) -> None:
     await node.create("orders")
     await node.append("orders", "a", "b")
     await node.call("POST", "/v1/streams/orders/trim", status=200, json={"before": 1})

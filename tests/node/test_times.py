@@ -25,7 +25,7 @@ async def log(node):
         yield log
 
 
-async def test_python_takes_times_in_every_form(log) -> None:
+async def test_python_accepts_times_in_every_form(log) -> None:
     second = timedelta(seconds=1)
     for begin in (NOON_MS, NOON, "2026-01-31T13:00+01:00", "@1769860800", "start"):
         assert len(await log.read("orders", timestamp=begin)) == 2, begin
@@ -48,7 +48,7 @@ async def test_python_refuses_a_time_whose_zone_is_missing(log) -> None:
             await log.produce("orders", b"", timestamp=given)
 
 
-async def test_seconds_are_told_from_ms(node, log, caplog) -> None:
+async def test_seconds_are_distinguished_from_milliseconds(node, log, caplog) -> None:
     now_s = int(time.time())
     with pytest.raises(InvalidRequest, match="may be seconds"):
         await log.read("orders", timestamp=now_s)
@@ -66,7 +66,7 @@ async def test_seconds_are_told_from_ms(node, log, caplog) -> None:
     assert len(await log.read("old", timestamp=now_s)) == 2
 
 
-async def test_http_takes_texts_that_have_a_zone(node, log) -> None:
+async def test_http_accepts_time_strings_with_a_zone(node, log) -> None:
     path = "/v1/streams/orders/records"
     record = {"value": "x", "timestamp": "2026-01-31T13:00:00.250+01:00"}
     await node.call("POST", path, status=200, json={"records": [record]})

@@ -52,7 +52,7 @@ async def test_clients_use_frames_and_http_over_tls(node, folder) -> None:
         assert log._caller._framed._connections, "appends went by HTTP"
 
 
-async def test_who_speaks_no_tls_is_told_so(node) -> None:
+async def test_plaintext_client_on_a_tls_port_gets_a_clear_error(node) -> None:
     plain = node.config.http_url.replace("https", "http")
     async with AsyncClient(plain) as log:
         with pytest.raises(InvalidRequest, match="requires TLS: connect to https://"):
@@ -69,14 +69,14 @@ async def why_unreachable(log: AsyncClient) -> str:
     return str(refused.value)
 
 
-async def test_who_speaks_tls_where_nobody_does_is_told_so(start_node, folder) -> None:
+async def test_tls_client_on_a_plaintext_port_gets_a_clear_error(start_node, folder) -> None:
     plain = await start_node()
     url = plain.config.http_url.replace("http", "https")
     async with AsyncClient(url, ca=folder / "ca.pem") as log:
         assert "does not use TLS: use http://" in await why_unreachable(log)
 
 
-async def test_a_client_believes_no_certificate_of_another_ca(node, tmp_path) -> None:
+async def test_client_rejects_a_certificate_from_another_ca(node, tmp_path) -> None:
     certified(tmp_path / "other", "n1")
     async with AsyncClient(node.config.http_url, ca=tmp_path / "other" / "ca.pem") as log:
         assert "certificate verification failed" in await why_unreachable(log)
@@ -130,7 +130,7 @@ async def test_new_files_are_used_for_new_connections(node, folder, monkeypatch,
         assert [*log._caller._framed._connections.values()] == [connection]
 
 
-async def test_a_certificate_without_its_key_is_a_trouble_while_it_lasts(
+async def test_mismatched_certificate_and_key_are_reported_until_fixed(
     node, folder, monkeypatch, caplog
 ) -> None:
     async def findings() -> list[Any]:
@@ -156,7 +156,7 @@ async def test_a_certificate_without_its_key_is_a_trouble_while_it_lasts(
     assert await findings() == []
 
 
-async def test_the_files_are_looked_at_without_being_asked(start_node, folder, monkeypatch) -> None:
+async def test_certificate_files_are_polled_automatically(start_node, folder, monkeypatch) -> None:
     monkeypatch.setattr(certificates_module, "LOOK_S", 0.01)
     node = await start_node(**settings_of(folder, "n1"))
     before = node.context.certificates.current
@@ -164,7 +164,7 @@ async def test_the_files_are_looked_at_without_being_asked(start_node, folder, m
     await until(lambda: node.context.certificates.current is not before, "the new certificate")
 
 
-def test_an_end_that_comes_near_is_warned_of(folder, caplog) -> None:
+def test_approaching_expiry_causes_a_warning(folder, caplog) -> None:
     certified(folder, "n1", days=20)
     found = Certificates(files_of(folder, "n1"), "n1", HOST)
     found.look()
@@ -188,9 +188,7 @@ async def test_a_node_that_starts_with_an_old_certificate_takes_the_next(
     assert await certificate_of(node, folder)
 
 
-async def test_a_certificate_whose_time_has_not_come_is_used_when_it_has(
-    folder, monkeypatch
-) -> None:
+async def test_not_yet_valid_certificate_is_used_once_valid(folder, monkeypatch) -> None:
     """As after a start with a clock that is behind."""
     monkeypatch.setattr(authority, "CLOCKS_APART", timedelta(seconds=-2))
     certified(folder, "n1")
@@ -204,7 +202,9 @@ async def test_a_certificate_whose_time_has_not_come_is_used_when_it_has(
     await until(is_good, "the certificate's time to come")
 
 
-async def test_a_node_that_ran_before_waits_for_its_files(folder, tmp_path, monkeypatch) -> None:
+async def test_restarted_node_waits_for_its_certificate_files(
+    folder, tmp_path, monkeypatch
+) -> None:
     monkeypatch.setattr(node_module, "LOOK_S", 0.01)
     config = node_config(tmp_path, **settings_of(folder, "n1"))
     key = (folder / "n1-key.pem").read_bytes()
@@ -258,13 +258,13 @@ WRONG: dict[str, tuple[Callable[[Path], object], str]] = {
 
 
 @pytest.mark.parametrize(("spoil", "told"), WRONG.values(), ids=WRONG.keys())
-def test_what_is_wrong_with_a_file_is_said_with_its_path(folder, spoil, told) -> None:
+def test_certificate_error_includes_the_file_path(folder, spoil, told) -> None:
     spoil(folder)
     with pytest.raises(BadCertificate, match=told):
         Certificates(files_of(folder, "n1"), "n1", HOST)
 
 
-async def test_handshakes_that_do_not_end_make_room(node, folder, monkeypatch) -> None:
+async def test_stalled_handshakes_are_evicted(node, folder, monkeypatch) -> None:
     """The oldest goes first, so that whoever is quick gets in however many knock."""
     knocking = [await asyncio.open_connection(*node.config.http) for _ in range(260)]
     reader, _ = knocking[0]
@@ -275,7 +275,7 @@ async def test_handshakes_that_do_not_end_make_room(node, folder, monkeypatch) -
         writer.transport.abort()
 
 
-async def test_a_handshake_takes_no_longer_than_it_may(node, monkeypatch) -> None:
+async def test_handshake_has_a_timeout(node, monkeypatch) -> None:
     monkeypatch.setattr(handshakes, "HANDSHAKE_S", 0.1)
     reader, writer = await asyncio.open_connection(*node.config.http)
     writer.write(b"\x16\x03\x01\x02\x00")
@@ -291,7 +291,7 @@ def test_old_versions_of_tls_are_refused(folder) -> None:
     assert current.from_nodes.minimum_version == ssl.TLSVersion.TLSv1_3
 
 
-async def test_metrics_say_how_long_the_certificates_hold(node, folder) -> None:
+async def test_metrics_report_certificate_validity(node, folder) -> None:
     trust = ssl.create_default_context(cafile=folder / "ca.pem")
     async with node.http.get(node.url("/metrics"), ssl=trust) as answer:
         lines = (await answer.text()).splitlines()

@@ -18,7 +18,7 @@ async def test_a_few_requests_wait_for_nothing() -> None:
     assert loop_went_on.is_set()
 
 
-async def test_messages_come_between_requests() -> None:
+async def test_scheduler_yields_to_the_loop_between_requests() -> None:
     turns, served, seen = Turns(), [], []
 
     async def ask(number: int) -> None:
@@ -35,7 +35,7 @@ async def test_messages_come_between_requests() -> None:
     assert served == list(range(200))
 
 
-async def test_what_takes_little_comes_first() -> None:
+async def test_cheap_requests_are_served_first() -> None:
     turns, served = Turns(), []
 
     async def ask(cost_us: int) -> None:
@@ -49,7 +49,7 @@ async def test_what_takes_little_comes_first() -> None:
     await asyncio.gather(*asks)
 
 
-async def test_who_asks_for_little_again_and_again_waits_no_longer_each_time() -> None:
+async def test_repeated_cheap_requests_do_not_wait_longer_each_time() -> None:
     turns, pages, waited = Turns(), 0, []
 
     async def read() -> None:
@@ -72,7 +72,7 @@ async def test_who_asks_for_little_again_and_again_waits_no_longer_each_time() -
     await asyncio.gather(*readers)
 
 
-async def test_who_asks_now_and_then_comes_before_those_who_always_ask() -> None:
+async def test_occasional_clients_are_served_before_busy_ones() -> None:
     turns, served = Turns(), 0
 
     async def ask() -> None:
@@ -91,7 +91,7 @@ async def test_who_asks_now_and_then_comes_before_those_who_always_ask() -> None
     await asyncio.gather(*flood)
 
 
-async def test_little_without_end_keeps_nobody_out() -> None:
+async def test_endless_cheap_requests_starve_no_other_request() -> None:
     turns = Turns()
     flood = [asyncio.ensure_future(turns.take(Share())) for _ in range(100)]
     asked = asyncio.ensure_future(turns.take(Share(), 5 * TURN_US))

@@ -52,14 +52,14 @@ async def test_a_time_is_the_upper_end_in_both_orders(log: AsyncClient) -> None:
             assert offsets(read) == offsets(page.records) == offsets(each) == wanted[::step]
 
 
-async def test_a_read_waits_for_records_before_a_time_ahead(log: AsyncClient) -> None:
+async def test_read_with_a_future_end_time_waits_for_records(log: AsyncClient) -> None:
     waiting = asyncio.create_task(log.read("s", 5, until=at(600), wait_ms=30_000))
     await asyncio.sleep(0.2)
     await log.produce("s", "new")
     assert offsets(await waiting) == [5]
 
 
-async def test_an_int_that_can_only_be_a_time_gets_a_word(
+async def test_until_that_looks_like_a_timestamp_causes_a_warning(
     log: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:
     for no_end in (10**9, 2**31 - 1, 10**12, 2**62):
@@ -73,7 +73,7 @@ async def test_an_int_that_can_only_be_a_time_gets_a_word(
     assert "looks like Unix seconds" in seconds
 
 
-async def test_an_end_that_is_not_understood_is_named(log: AsyncClient) -> None:
+async def test_invalid_until_is_named_in_the_error(log: AsyncClient) -> None:
     for until, reason in (
         ("3", "an offset as int or a time, got the string"),
         (1.5, "a time as"),
@@ -85,7 +85,7 @@ async def test_an_end_that_is_not_understood_is_named(log: AsyncClient) -> None:
         await log.read("s", 3, until="now", order="desc")
 
 
-async def test_http_names_the_way(log: AsyncClient, node: Node) -> None:
+async def test_http_time_errors_suggest_the_correct_syntax(log: AsyncClient, node: Node) -> None:
     for query, way in [
         (f"until={FIRST_S * 1000}", "timestamp=TIME&limit=1"),
         ("timestamp=yesterday", "write yesterday 00:00Z"),

@@ -45,14 +45,14 @@ async def test_a_range_of_many_pages_comes_whole(log: AsyncClient, order: str) -
     assert len(await log.read("orders", order=order, max_bytes=1_000_000)) == 1
 
 
-async def test_a_named_limit_may_be_larger_than_a_page(log: AsyncClient) -> None:
+async def test_explicit_limit_may_exceed_a_page(log: AsyncClient) -> None:
     for _ in range(3):
         await log.produce("orders", [b""] * 5_000)
     assert offsets(await log.read("orders", 3, limit=12_000)) == [*range(3, 12_003)]
     assert offsets(await log.read("orders", -7, limit=12_000)) == [*range(14_993, 15_000)]
 
 
-async def test_what_a_read_leaves_is_said_once(
+async def test_truncated_read_warns_once(
     log: AsyncClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("cute_logger.client.api.reads._told", set())
@@ -79,7 +79,9 @@ async def test_a_read_without_a_limit_has_64_mib_at_most(
     assert len(await log.read("orders", limit=500)) == 5
 
 
-async def test_a_first_record_is_waited_for_behind_many_others(node, log: AsyncClient) -> None:
+async def test_long_poll_finds_a_first_match_after_many_other_records(
+    node, log: AsyncClient
+) -> None:
     for _ in range(3):
         await log.produce("orders", LARGE)
     reading = log.read("orders", key="late", wait_ms=60_000)
@@ -132,7 +134,9 @@ async def test_a_stream_changes_while_it_is_read(
         await log.read("orders")
 
 
-async def test_too_little_time_is_said(log: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_read_timeout_reports_its_progress(
+    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
     for _ in range(2):
         await log.produce("orders", LARGE)
     clock = iter(range(0, 1000, 20))

@@ -61,9 +61,7 @@ async def test_workers_share_a_stream(log: AsyncClient) -> None:
     assert (place.offset, place.lag) == (2000, 0)
 
 
-async def test_all_that_is_open_is_listed(
-    log: AsyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_all_open_jobs_are_listed(log: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cute_logger.client.api.jobs.PAGE_JOBS", 2)
     await log.produce("jobs", ["a"] * 5)
     await log.work("jobs", group="g")._exchange.say([], take=5)
@@ -72,7 +70,7 @@ async def test_all_that_is_open_is_listed(
         assert [job.offset for job in found] == [*range(5)][options.get("offset", 0) :][:count]
 
 
-async def test_a_failure_comes_again_and_ends_as_a_dead_letter(
+async def test_failed_job_is_retried_and_ends_as_a_dead_letter(
     log: AsyncClient, impatient: None
 ) -> None:
     await log.produce("jobs", ["good", "bad"])
@@ -146,7 +144,7 @@ async def test_any_exception_becomes_a_dead_letter(
     assert letter.headers["cute-error"] == text
 
 
-async def test_what_follows_from_a_job_is_there_once(log: AsyncClient) -> None:
+async def test_job_output_is_written_once(log: AsyncClient) -> None:
     await log.produce("jobs", ["a", "b"])
     async with log.work("jobs", group="g") as jobs:
         job = await anext(jobs)
@@ -163,7 +161,7 @@ async def test_what_follows_from_a_job_is_there_once(log: AsyncClient) -> None:
     assert (await log.group("g")).streams[0].offset == 1  # the second one is free again
 
 
-async def test_a_job_that_a_transaction_did_may_end_after_its_worker(log: AsyncClient) -> None:
+async def test_job_completed_by_a_transaction_may_exit_after_its_worker(log: AsyncClient) -> None:
     await log.produce("jobs", "a")
     async with AsyncExitStack() as later, log.work("jobs", group="g") as jobs:
         job = await later.enter_async_context(await anext(jobs))
@@ -171,7 +169,7 @@ async def test_a_job_that_a_transaction_did_may_end_after_its_worker(log: AsyncC
     assert (await log.group("g")).streams[0].lag == 0
 
 
-async def test_what_was_not_begun_is_free_again_at_once(log: AsyncClient) -> None:
+async def test_unstarted_jobs_are_released_immediately(log: AsyncClient) -> None:
     await log.produce("jobs", ["a", "b", "c", "d", "e", "f"])
     async with log.work("jobs", group="g") as jobs:
         async for job in jobs:
@@ -184,7 +182,7 @@ async def test_what_was_not_begun_is_free_again_at_once(log: AsyncClient) -> Non
     assert [(job.record.value, job.attempt) for job in rest] == [(b"d", 1), (b"e", 1), (b"f", 1)]
 
 
-async def test_a_job_may_take_longer_than_its_time(log: AsyncClient) -> None:
+async def test_job_may_outlast_its_ttl(log: AsyncClient) -> None:
     await log.produce("jobs", "slow")
     async with log.work("jobs", group="g", ttl=2) as jobs, await anext(jobs):
         with pytest.raises(TimeoutError):
@@ -193,7 +191,7 @@ async def test_a_job_may_take_longer_than_its_time(log: AsyncClient) -> None:
     assert (await log.group("g")).streams[0].lag == 0
 
 
-async def test_one_with_a_slow_job_leaves_the_others_to_others(
+async def test_worker_with_a_slow_job_leaves_other_jobs_to_other_workers(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(worker_module, "IDLE_S", 0.05)
@@ -229,7 +227,7 @@ async def test_keys_are_done_in_order_by_many_tasks(log: AsyncClient) -> None:
     assert all(numbers == sorted(numbers) for numbers in order.values())
 
 
-async def test_what_keeps_jobs_from_coming_is_raised(log: AsyncClient) -> None:
+async def test_errors_that_prevent_job_delivery_are_raised(log: AsyncClient) -> None:
     for options, error in (
         ({"stream": "nowhere", "group": "g"}, UnknownStream),
         (
@@ -276,7 +274,9 @@ async def test_threads_share_a_worker(node: Any, log: AsyncClient) -> None:
     assert (await log.group("g")).streams[0].lag == 0
 
 
-async def test_who_slept_begins_no_job_that_others_may_have(node: Any, log: AsyncClient) -> None:
+async def test_paused_worker_starts_no_job_that_may_be_reassigned(
+    node: Any, log: AsyncClient
+) -> None:
     await log.produce("jobs", ["a", "b"])
     is_asleep, is_awake = threading.Event(), threading.Event()
 
@@ -300,9 +300,7 @@ async def test_who_slept_begins_no_job_that_others_may_have(node: Any, log: Asyn
         assert await sleeping == []
 
 
-async def test_a_job_that_ends_after_its_worker_says_that_it_is_done_again(
-    node: Any, log: AsyncClient
-) -> None:
+async def test_job_ending_after_its_worker_reports_redelivery(node: Any, log: AsyncClient) -> None:
     await log.produce("jobs", ["a", "b"])
     async with log.work("jobs", group="g") as jobs:
         job = await anext(jobs)
@@ -320,7 +318,7 @@ async def test_a_job_that_ends_after_its_worker_says_that_it_is_done_again(
         await asyncio.to_thread(close_within)
 
 
-async def test_jobs_that_nobody_begins_are_forgotten(log: AsyncClient) -> None:
+async def test_unstarted_jobs_are_forgotten(log: AsyncClient) -> None:
     await log.produce("jobs", ["a"])
     async with asyncio.timeout(60), log.work("jobs", group="g", ttl=0.3) as jobs:
         job = await anext(jobs)

@@ -131,11 +131,13 @@ async def tokens(guarded: Any) -> dict[str, str]:
         return made
 
 
-def test_every_request_has_its_row() -> None:
+def test_access_table_covers_every_request() -> None:
     assert ROLES.keys() | FOR_ALL | FOR_STRANGERS == BY_NAME.keys()
 
 
-async def test_every_request_with_every_token(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_every_request_is_authorized_for_every_token(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
     for name, role in ROLES.items():
         fields = some(BY_NAME[name].request)
         lower = [tokens[BELOW[role]]] if role in BELOW else []
@@ -152,7 +154,7 @@ async def test_every_request_with_every_token(guarded: Any, tokens: dict[str, st
             )
 
 
-async def test_a_stranger_is_told_nothing(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_unauthenticated_client_learns_nothing(guarded: Any, tokens: dict[str, str]) -> None:
     for name in ROLES.keys() | FOR_ALL:
         async with kafka(guarded.config.http) as end:
             end.send(name, **some(BY_NAME[name].request))
@@ -163,7 +165,7 @@ async def test_a_stranger_is_told_nothing(guarded: Any, tokens: dict[str, str]) 
         assert await identify(end, "wrong") == 58
 
 
-async def test_after_the_first_handshake_a_token_comes_bare(
+async def test_sasl_handshake_v0_is_followed_by_an_unframed_token(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     def run() -> None:
@@ -187,13 +189,15 @@ async def test_after_the_first_handshake_a_token_comes_bare(
             assert await end.reader.read(4) == answer
 
 
-async def test_lists_have_what_one_may_see(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_lists_show_only_what_the_token_may_see(guarded: Any, tokens: dict[str, str]) -> None:
     async with known(guarded, tokens["read"]) as end:
         answer = await end.ask("Metadata", topics=None, may_create=True, wants_operations=False)
         assert [topic["name"] for topic in answer["topics"]] == ["orders"]
 
 
-async def test_what_is_open_ends_with_its_token(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_revoking_a_token_ends_its_open_connections(
+    guarded: Any, tokens: dict[str, str]
+) -> None:
     async with known(guarded, tokens["write"]) as end:
         fields = some(BY_NAME["Fetch"].request) | {"wait_ms": 60_000, "bytes_min": 1}
         topics = of("orders", offset=0, fetched_epoch=-1, log_start_offset=-1, bytes_max=1000)
@@ -204,7 +208,7 @@ async def test_what_is_open_ends_with_its_token(guarded: Any, tokens: dict[str, 
         await end.until_closed()
 
 
-async def test_the_audit_tells_of_administrative_acts(guarded: Any, tokens: dict[str, str]) -> None:
+async def test_administrative_requests_are_audited(guarded: Any, tokens: dict[str, str]) -> None:
     place = {"assignments": [], "settings": [], "partition_count": 1, "replica_count": 1}
     wanted = {"timeout_ms": 30_000, "only_check": False}
     topics = [{"name": "made"} | place]
@@ -229,7 +233,7 @@ async def test_the_audit_tells_of_administrative_acts(guarded: Any, tokens: dict
     assert notes[-1]["body"] == {"created": ["ordered"]}
 
 
-async def test_a_producer_goes_on_after_what_it_may_not(
+async def test_producer_continues_after_an_authorization_error(
     guarded: Any, tokens: dict[str, str]
 ) -> None:
     """aiokafka ends no transaction of which it hears too early that a part is forbidden."""

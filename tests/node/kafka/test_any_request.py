@@ -52,7 +52,9 @@ async def ask(node: Any, message: Message, version: int, count: int) -> None:
                 await end.answer(sent)
 
 
-async def test_every_request_with_anything_in_it(node: Any, caplog: Any, monkeypatch: Any) -> None:
+async def test_arbitrary_request_fields_get_a_response_or_a_disconnect(
+    node: Any, caplog: Any, monkeypatch: Any
+) -> None:
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
     await node.create("orders")
     await node.create("compact", **{"cleanup.policy": "compact"})

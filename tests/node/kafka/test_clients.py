@@ -111,7 +111,7 @@ async def test_an_offset_is_committed_as_it_is_given(follower: Any) -> None:
         assert await consumer.committed(place) == 42
 
 
-async def test_a_negative_offset_is_kept_as_it_came(node: Any) -> None:
+async def test_negative_offset_is_stored_unchanged(node: Any) -> None:
     """kafkajs resets a group to the earliest record so. To other clients it is no offset."""
     await node.create("orders")
     place = TopicPartition("orders", 0)
@@ -124,7 +124,7 @@ async def test_a_negative_offset_is_kept_as_it_came(node: Any) -> None:
     assert (told["offset"], told["negative_offset"]) == (None, -2)
 
 
-async def test_records_without_a_key_are_named_in_a_compacted_topic(node: Any) -> None:
+async def test_keyless_records_in_a_compacted_topic_are_identified(node: Any) -> None:
     def run() -> list[int]:
         producer, errors = Producer({"bootstrap.servers": address(node), "linger.ms": 60_000}), []
         producer.list_topics("states", DEADLINE_S)
@@ -140,7 +140,7 @@ async def test_records_without_a_key_are_named_in_a_compacted_topic(node: Any) -
     assert await asyncio.to_thread(run) == [refused_along, KafkaError.INVALID_RECORD] * 2
 
 
-async def test_topics_get_as_many_partitions_as_the_node_says(start_node: Any) -> None:
+async def test_topics_get_the_configured_partition_count(start_node: Any) -> None:
     node = await start_node(kafka_partitions=3)
     async with AIOKafkaProducer(bootstrap_servers=address(node)) as producer:
         assert await producer.partitions_for("orders") == {0, 1, 2}

@@ -40,7 +40,7 @@ def fetched(offset: int = 0, wait_ms: int = 0, bytes_min: int = 1) -> dict[str, 
     }
 
 
-async def test_what_is_produced_is_fetched(node: Any) -> None:
+async def test_produced_records_are_fetched(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         for first, values in ((0, (b"a", b"b")), (2, (b"c",))):
@@ -57,7 +57,9 @@ async def test_what_is_produced_is_fetched(node: Any) -> None:
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-async def test_a_read_does_not_wait_while_another_request_does(node: Any, is_waiting: bool) -> None:
+async def test_fetch_does_not_wait_while_another_request_is_pending(
+    node: Any, is_waiting: bool
+) -> None:
     """Answers come in the order of the requests, and a member has to say that it is alive."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -69,7 +71,7 @@ async def test_a_read_does_not_wait_while_another_request_does(node: Any, is_wai
         assert (await end.answer(sent[1]))["error"] == 0
 
 
-async def test_reads_wait_for_each_other(node: Any) -> None:
+async def test_pipelined_fetches_both_wait_for_records(node: Any) -> None:
     """Else a client that sends several would do so without a pause."""
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:
@@ -80,7 +82,7 @@ async def test_reads_wait_for_each_other(node: Any) -> None:
             assert one((await end.answer(each))["topics"])["high_watermark"] == 1
 
 
-async def test_a_read_waits_for_as_much_as_it_wants(node: Any) -> None:
+async def test_fetch_waits_for_its_minimum_bytes(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end, kafka(node.config.http) as other:
         size = len(batch(b"a"))
@@ -105,7 +107,7 @@ async def test_requests_may_come_in_pieces(node: Any, piece: int) -> None:
             assert (await end.frame())[:4] == number.to_bytes(4, "big")
 
 
-async def test_a_version_nobody_knows_is_answered_with_those_that_are_known(node: Any) -> None:
+async def test_unknown_api_version_gets_the_supported_versions(node: Any) -> None:
     async with kafka(node.config.http) as end:
         end.writer.write(struct.pack(">ihhihB", 11, 18, 9, 7, -1, 0))
         answer = await end.answer((BY_NAME["ApiVersions"], 0))
@@ -128,7 +130,7 @@ async def test_a_version_nobody_knows_is_answered_with_those_that_are_known(node
         bytes(40),
     ],
 )
-async def test_what_is_no_request_ends_the_connection(node: Any, sent: bytes, caplog: Any) -> None:
+async def test_malformed_request_closes_the_connection(node: Any, sent: bytes, caplog: Any) -> None:
     caplog.set_level("INFO")
     async with kafka(node.config.http) as end:
         end.writer.write(sent)
@@ -137,7 +139,7 @@ async def test_what_is_no_request_ends_the_connection(node: Any, sent: bytes, ca
     assert (node.context.bodies.taken, node.context.under_way) == (0, 0)
 
 
-async def test_wrong_batches_are_refused_alone(node: Any) -> None:
+async def test_invalid_batches_are_refused_individually(node: Any) -> None:
     await node.create("orders")
     good = batch(b"a")
     bad = good[:-1] + b"?"
@@ -154,7 +156,7 @@ async def test_wrong_batches_are_refused_alone(node: Any) -> None:
         assert [each["error"] for each in topic["partitions"]] == [CORRUPT, UNKNOWN_TOPIC, 0]
 
 
-async def test_who_wants_no_answer_gets_none_unless_it_failed(node: Any) -> None:
+async def test_acks_0_produce_is_silent_unless_it_fails(node: Any) -> None:
     await node.create("orders")
     topics = of("orders", records=[batch(b"a")])
     async with kafka(node.config.http) as end:
@@ -171,7 +173,7 @@ async def test_offsets_beyond_either_end(node: Any) -> None:
         assert one((await end.ask("Fetch", 12, **fetched(5)))["topics"])["error"] == OUT_OF_RANGE
 
 
-async def test_nothing_that_was_read_is_ever_cut_off(node: Any) -> None:
+async def test_offset_for_leader_epoch_reports_no_truncation(node: Any) -> None:
     """Consumers ask this after a failover, and some wait until they know."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -181,7 +183,7 @@ async def test_nothing_that_was_read_is_ever_cut_off(node: Any) -> None:
         assert (answer["error"], answer["leader_epoch"], answer["offset"]) == (0, epoch, 2)
 
 
-async def test_the_newest_timestamp_is_a_records_wherever_it_is(node: Any) -> None:
+async def test_max_timestamp_lookup_handles_unordered_timestamps(node: Any) -> None:
     """Clients give their records' timestamps, which need not ascend."""
     await node.create("orders")
     asked = {"replica": -1, "isolation": 0}
@@ -202,7 +204,7 @@ async def test_the_newest_timestamp_is_a_records_wherever_it_is(node: Any) -> No
             assert (answer["offset"], answer["timestamp"]) == wanted
 
 
-async def test_who_does_not_lead_says_so(cluster: Any) -> None:
+async def test_follower_responds_with_not_leader(cluster: Any) -> None:
     await cluster[0].create("orders")
     asked = {"replica": -1, "isolation": 0, "topics": of("orders", leader_epoch=-1, timestamp=-1)}
     async with kafka(cluster[1].config.http) as end:
@@ -210,7 +212,7 @@ async def test_who_does_not_lead_says_so(cluster: Any) -> None:
             assert one((await end.ask(name, **fields))["topics"])["error"] == NOT_LEADER
 
 
-async def test_who_asks_while_the_leader_changes_hears_of_the_next_one(
+async def test_request_during_a_leader_change_learns_the_new_leader(
     cluster: Any, monkeypatch: Any
 ) -> None:
     """Clients that hear of none wait a second before they ask again."""
@@ -229,7 +231,7 @@ async def test_who_asks_while_the_leader_changes_hears_of_the_next_one(
         assert [each["id"] for each in answer["brokers"]] == left
 
 
-def test_nodes_have_the_numbers_that_their_names_end_with() -> None:
+def test_broker_id_is_the_numeric_suffix_of_the_node_name() -> None:
     assert node_numbers(["n1", "n2", "n10"]) == {"n1": 1, "n2": 2, "n10": 10}
     mixed = node_numbers(["n1", "a-1", "b-0", "c", "d" + "1" * 20])
     assert mixed["b-0"] == 0
@@ -241,7 +243,7 @@ def epoch_asked(epoch: int = 1) -> dict[str, Any]:
     return {"replica": -1, "topics": of("orders", current_epoch=-1, leader_epoch=epoch)}
 
 
-async def test_who_says_nothing_more_is_cut_off(node: Any, monkeypatch: Any) -> None:
+async def test_silent_client_is_disconnected(node: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr(binary_connection, "WATCH_S", 0.05)
     async with kafka(node.config.http) as end:
         end.writer.write(struct.pack(">i", 100) + b"abc")
@@ -249,7 +251,7 @@ async def test_who_says_nothing_more_is_cut_off(node: Any, monkeypatch: Any) -> 
     assert node.context.bodies.taken == 0
 
 
-async def test_many_small_requests_and_one_that_takes_no_answers(node: Any) -> None:
+async def test_many_small_requests_and_a_client_that_never_reads(node: Any) -> None:
     """A client that reads nothing is not read from any more, and costs no more than it sent."""
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -263,7 +265,7 @@ async def test_many_small_requests_and_one_that_takes_no_answers(node: Any) -> N
     await node.until(lambda: not (node.context.answers.taken or node.context.under_way))
 
 
-async def test_a_node_that_starts_answers_a_search_for_the_coordinator(node: Any) -> None:
+async def test_starting_node_responds_to_find_coordinator(node: Any) -> None:
     """aiokafka gives its producer up if the connection is closed instead."""
     async with kafka(node.config.http) as end:
         replica, node.context.replica = node.context.replica, None

@@ -22,7 +22,7 @@ def for_the_whole_test(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(group, "FORMER_MEMBER_S", 10 * DEADLINE_S)
 
 
-async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
+async def test_aiokafka_returns_to_its_group_offset(node: Any) -> None:
     await node.create("orders")
     await node.append("orders", *"ab")
     data, cluster_id = node.config.data, node.replica.status.cluster_id
@@ -62,7 +62,9 @@ async def test_aiokafka_goes_back_to_its_groups_offset(node: Any) -> None:
         await asyncio.wait_for(consumer.stop(), DEADLINE_S)
 
 
-async def test_others_can_commit_again_soon(node: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_former_member_blocks_outside_commits_only_briefly(
+    node: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
 

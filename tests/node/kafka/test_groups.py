@@ -15,7 +15,7 @@ BILLING = {"group": "billing", "instance": None, "member": "reader-1", "generati
 """A member, as it was known to the leader before."""
 
 
-async def test_a_member_commits_what_it_has_done_and_joins_again(old_node: Any) -> None:
+async def test_unknown_member_commits_its_progress_and_rejoins(old_node: Any) -> None:
     """One that is told that nobody knows it reads again what it would commit in some seconds."""
     node = old_node
     await node.create("orders")
@@ -39,7 +39,7 @@ async def test_a_member_commits_what_it_has_done_and_joins_again(old_node: Any) 
         assert "the group billing has consumers" in refused["detail"]
 
 
-async def test_who_finds_no_room_is_told_so_and_does_not_ask_again(
+async def test_commit_over_the_offset_limit_gets_a_non_retriable_error(
     node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lower(monkeypatch, "positions", 1)
@@ -53,7 +53,7 @@ async def test_who_finds_no_room_is_told_so_and_does_not_ask_again(
 
 
 @pytest.mark.parametrize("level", [5, 6])
-async def test_an_offset_below_0_is_kept_from_level_6_on(node: Any, level: int) -> None:
+async def test_negative_offset_is_stored_from_level_6(node: Any, level: int) -> None:
     """kafkajs commits one to begin anew, by hand, or where the records it wants are gone."""
     await node.create("orders")
     node.replica._engine.level = level

@@ -43,7 +43,7 @@ def suite(tmp_path: Path) -> Path:
 
 
 @pytest.mark.beyond_sample
-def test_their_suite_passes(suite: Path, cute_cluster: CuteCluster) -> None:
+def test_kafka_python_integration_suite_passes(suite: Path, cute_cluster: CuteCluster) -> None:
     place = cute_cluster.urls[0].replace("http:", "kafka:")
     command = [sys.executable, "-m", "pytest", "test/integration", "-q"]
     command += ["-k", " and ".join(f"not {word}" for word in NOT_THERE)]

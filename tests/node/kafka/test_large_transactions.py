@@ -110,7 +110,7 @@ async def offsets(node: Any, path: str = "records", **query: Any) -> list[int]:
     return [record["offset"] for record in found["records"]]
 
 
-async def test_a_quiet_node_removes_the_files_of_a_settled_side(
+async def test_idle_node_removes_the_files_of_a_materialized_staging_stream(
     shop: Shop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The last entry is in a checkpoint before its link is settled here, and no other follows."""
@@ -135,7 +135,9 @@ async def test_a_quiet_node_removes_the_files_of_a_settled_side(
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-async def test_every_reader_gets_the_records(shop: Shop, is_settled: bool) -> None:
+async def test_every_reader_gets_the_records_of_a_large_transaction(
+    shop: Shop, is_settled: bool
+) -> None:
     node = shop.node
     await shop.fill()
     if is_settled:
@@ -168,7 +170,9 @@ async def test_every_reader_gets_the_records(shop: Shop, is_settled: bool) -> No
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-async def test_in_the_one_order_they_count_as_of_the_commit(shop: Shop, is_settled: bool) -> None:
+async def test_large_transaction_enters_the_global_order_at_its_commit(
+    shop: Shop, is_settled: bool
+) -> None:
     node = shop.node
     await node.create("other")
     async with shop.producer.transaction():
@@ -196,7 +200,7 @@ async def test_in_the_one_order_they_count_as_of_the_commit(shop: Shop, is_settl
         await node.restart()
 
 
-async def test_a_reader_that_waits_gets_a_link_that_no_file_has_yet(shop: Shop) -> None:
+async def test_waiting_reader_gets_linked_records_before_they_are_materialized(shop: Shop) -> None:
     async with shop.producer.transaction():
         await shop.send()
         waiting = asyncio.create_task(offsets(shop.node, wait_ms=60_000, limit=1))
@@ -216,7 +220,7 @@ async def test_a_trim_may_end_in_a_link(shop: Shop) -> None:
     await shop.node.until(lambda: not first_file.parent.exists())
 
 
-async def test_settling_goes_on_when_a_run_is_trimmed_before_it_is_done(shop: Shop) -> None:
+async def test_materialization_continues_when_a_run_is_trimmed_midway(shop: Shop) -> None:
     await shop.fill()
     worker = shop.node.replica.reads._engine.background.compactor
     propose = worker._propose
@@ -231,7 +235,7 @@ async def test_settling_goes_on_when_a_run_is_trimmed_before_it_is_done(shop: Sh
     assert 2 < shop.machine.streams["orders"].log_start_offset < COUNT
 
 
-async def test_a_compacted_topic_is_compacted_once_its_links_are_settled(shop: Shop) -> None:
+async def test_topic_is_compacted_once_its_links_are_materialized(shop: Shop) -> None:
     await shop.node.create("states", **{"cleanup.policy": "compact"})
     async with shop.producer.transaction():
         await shop.send("states")
@@ -243,7 +247,7 @@ async def test_a_compacted_topic_is_compacted_once_its_links_are_settled(shop: S
     assert await values_at(shop.node, "states") == VALUES[-10:]
 
 
-async def test_damage_in_a_side_is_told_and_found(shop: Shop) -> None:
+async def test_damage_in_a_staging_stream_is_detected_and_reported(shop: Shop) -> None:
     await shop.fill()
     await shop.node.restart()
     (side,) = shop.machine.sides.values()
@@ -254,7 +258,9 @@ async def test_damage_in_a_side_is_told_and_found(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-async def test_a_stopped_node_s_folder_has_the_records(shop: Shop, is_settled: bool) -> None:
+async def test_stopped_node_folder_has_the_transaction_records(
+    shop: Shop, is_settled: bool
+) -> None:
     await shop.fill()
     if is_settled:
         await shop.settle()
@@ -269,7 +275,9 @@ async def test_a_stopped_node_s_folder_has_the_records(shop: Shop, is_settled: b
 
 
 @pytest.mark.parametrize("is_settled", [False, True])
-async def test_backups_have_the_records(shop: Shop, is_settled: bool, tmp_path: Path) -> None:
+async def test_backups_have_the_transaction_records(
+    shop: Shop, is_settled: bool, tmp_path: Path
+) -> None:
     url = str(tmp_path / "backups")
     await shop.cute("backup", "create", url, *shop.server)
     await shop.fill()
@@ -295,7 +303,7 @@ async def test_backups_have_the_records(shop: Shop, is_settled: bool, tmp_path: 
     assert await values_at(shop.node) == [*ALL, "last"]
 
 
-async def test_a_point_in_time_restore_makes_the_partitions_that_came_since(
+async def test_point_in_time_restore_creates_partitions_added_since_the_backup(
     shop: Shop, tmp_path: Path
 ) -> None:
     url, writes = str(tmp_path / "backups"), shop.node.replica.writes
@@ -330,7 +338,9 @@ HALFWAY: dict[str, Callable[[PassWork], Any]] = {
 
 
 @pytest.mark.parametrize("phase", HALFWAY)
-async def test_links_are_settled_during_a_long_compaction(shop: Shop, monkeypatch, phase) -> None:
+async def test_links_are_materialized_during_a_long_compaction(
+    shop: Shop, monkeypatch, phase
+) -> None:
     worker, step = shop.node.replica.reads._engine.background.compactor, PassWork.step
     stuck: list[PassWork] = []
 
@@ -381,7 +391,7 @@ async def test_a_run_that_is_removed_halfway_leaves_no_file(shop: Shop, monkeypa
     await shop.node.until(lambda: not moves)
 
 
-async def test_backups_go_on_from_each_other_while_a_link_is_settled(
+async def test_incremental_backups_continue_while_a_link_is_materialized(
     shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They see the transaction open, linked, settled in the state alone, and in the files."""
@@ -419,7 +429,7 @@ async def test_backups_go_on_from_each_other_while_a_link_is_settled(
     assert await values_at(shop.node) == wanted[:-1]
 
 
-async def test_a_forced_recovery_keeps_links_and_drops_what_is_open(shop: Shop) -> None:
+async def test_forced_recovery_keeps_links_and_drops_open_transactions(shop: Shop) -> None:
     await shop.node.replica.writes.alter_stream("orders", {"immutable": True}, timeout_s=60)
     await shop.fill()
     await shop.producer.begin_transaction()

@@ -34,7 +34,7 @@ async def joined(end: KafkaEnd, group: str = "billing", **changes: Any) -> dict[
     return await end.ask("JoinGroup", **fields | changes)
 
 
-async def test_the_systems_streams_are_only_read(node: Any) -> None:
+async def test_system_streams_are_read_only(node: Any) -> None:
     """Nobody changes what the audit tells, not even where everybody is an administrator."""
     await node.replica.writes.note("_audit", b"{}", timeout_s=60)
     resource = {"type": 2, "name": "_audit", "settings": []}
@@ -59,7 +59,7 @@ async def test_the_systems_streams_are_only_read(node: Any) -> None:
     }
 
 
-async def test_names_and_notes_have_a_length(node: Any) -> None:
+async def test_names_and_metadata_have_length_limits(node: Any) -> None:
     await node.create("orders")
     place = {"offset": 0, "leader_epoch": -1, "metadata": "x" * 5000}
     fields = {"generation": -1, "member": "", "instance": None}
@@ -83,21 +83,21 @@ async def test_a_topic_is_created_once_in_a_request(node: Any) -> None:
     assert errors == [("orders", INVALID_REQUEST), ("clicks", 0)]
 
 
-async def test_sessions_have_a_length(node: Any) -> None:
+async def test_session_timeout_is_bounded(node: Any) -> None:
     async with kafka(node.config.http) as end:
         for session_ms in (-1, 999, 1_800_001):
             told = await joined(end, session_ms=session_ms)
             assert told["error"] == INVALID_SESSION_TIMEOUT
 
 
-async def test_transactions_have_a_length(node: Any) -> None:
+async def test_transaction_timeout_is_bounded(node: Any) -> None:
     async with kafka(node.config.http) as end:
         for name, ms, error in (("a", 0, 50), ("a", -1, 50), ("a", 900_001, 50), (None, -1, 0)):
             told = await end.ask("InitProducerId", transactional_id=name, transaction_ms=ms)
             assert told["error"] == error
 
 
-async def test_without_a_leader_a_producer_without_a_name_asks_again(bare_node: Any) -> None:
+async def test_non_transactional_producer_retries_without_a_leader(bare_node: Any) -> None:
     """It has no coordinator to look for."""
     await bare_node.recover()
     async with kafka(bare_node.config.http) as end:
@@ -106,7 +106,7 @@ async def test_without_a_leader_a_producer_without_a_name_asks_again(bare_node: 
             assert told["error"] == error
 
 
-async def test_members_share_a_room(node: Any) -> None:
+async def test_group_members_share_a_capacity_limit(node: Any) -> None:
     """So do those that were promised a name and never came."""
     room = node.server.broker.coordinator.room
     room.take(MEMBERS_BYTES_MAX - 20_000)
@@ -121,7 +121,7 @@ async def test_members_share_a_room(node: Any) -> None:
 
 
 @pytest.mark.parametrize("rebalance_ms", [60_000, 0])
-async def test_members_that_leave_make_room(node: Any, rebalance_ms: int) -> None:
+async def test_departing_members_free_capacity(node: Any, rebalance_ms: int) -> None:
     """Also one that does not say how long it may take to join."""
     async with kafka(node.config.http) as end:
         for _ in range(2):
@@ -141,7 +141,7 @@ async def test_members_that_leave_make_room(node: Any, rebalance_ms: int) -> Non
     assert node.server.broker.coordinator.room.taken == 0
 
 
-async def test_a_transaction_of_many_small_parts_is_as_large_as_they_are(node: Any) -> None:
+async def test_many_small_writes_count_toward_the_transaction_size_limit(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         named = {"transactional_id": "till", "transaction_ms": 60_000}
@@ -162,7 +162,7 @@ async def test_a_transaction_of_many_small_parts_is_as_large_as_they_are(node: A
         assert errors <= {0, UNKNOWN_MEMBER}  # with others, some clients give up the producer
 
 
-async def test_what_is_asked_for_often_is_told_once(node: Any) -> None:
+async def test_repeated_request_items_appear_once_in_the_response(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         topics = [{"id": NO_ID, "name": "orders"}] * 1000
@@ -180,14 +180,14 @@ async def test_what_is_asked_for_often_is_told_once(node: Any) -> None:
         assert len((await end.ask("OffsetFetch", groups=groups, only_stable=False))["groups"]) == 1
 
 
-def test_tagged_fields_are_counted() -> None:
+def test_tagged_field_count_is_limited() -> None:
     count = MEMBERS_MAX + 1
     varint = struct.pack("3B", count & 0x7F | 0x80, count >> 7 & 0x7F | 0x80, count >> 14)
     with pytest.raises(MalformedRequest, match="array"):
         parse_request(struct.pack(">hhih", 18, 3, 0, -1) + varint + bytes(2 * count))
 
 
-def test_only_records_make_a_request_large() -> None:
+def test_only_produce_requests_may_be_large() -> None:
     sent = bytes_of(BY_NAME["ListGroups"], 4, "x" * 30_000, {"states": ["x" * OTHERS_BYTES_MAX]})
     with pytest.raises(MalformedRequest, match="ListGroups request of"):
         parse_request(b"".join(sent)[4:])

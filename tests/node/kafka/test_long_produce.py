@@ -45,7 +45,7 @@ def cut(sent: bytes, step: int = MiB) -> list[tuple[str, bytes]]:
 
 @pytest.mark.parametrize("version", [0, 3, 9, 11])
 @pytest.mark.parametrize("step", [997, MiB])
-def test_each_batch_is_found_however_it_arrives(version: int, step: int) -> None:
+def test_each_batch_is_parsed_however_the_bytes_arrive(version: int, step: int) -> None:
     large = bytes(range(256)) * 300
     topics = [topic("none"), topic("a", large, b"", b"x"), topic("b", large), topic("none")]
     assert cut(produce(topics, version), step) == [
@@ -65,12 +65,12 @@ def test_each_batch_is_found_however_it_arrives(version: int, step: int) -> None
         (lambda: produce([topic("a" * 30_000, b"")] * 40), "other than records"),
     ],
 )
-def test_what_is_no_produce_is_refused(sent: Any, reason: str) -> None:
+def test_malformed_long_produce_is_refused(sent: Any, reason: str) -> None:
     with pytest.raises(MalformedRequest, match=reason):
         cut(sent())
 
 
-async def test_a_request_of_many_times_the_budget_is_taken(start_node: Any) -> None:
+async def test_produce_many_times_the_body_budget_is_accepted(start_node: Any) -> None:
     """Also as a connection's first, whose size does not begin with a zero byte."""
     node = await start_node(body_bytes_max=MiB, bodies_bytes_max=2 * MiB)
     await node.create("orders")
@@ -103,7 +103,7 @@ async def test_a_request_of_many_times_the_budget_is_taken(start_node: Any) -> N
     await node.until(lambda: not (node.context.bodies.taken or node.context.under_way))
 
 
-async def test_one_that_breaks_off_leaves_nothing_held(start_node: Any) -> None:
+async def test_interrupted_produce_holds_no_memory(start_node: Any) -> None:
     node = await start_node(body_bytes_max=64 * KiB)
     await node.create("orders")
     sent = produce([topic("orders", *[batch(bytes(100 * KiB))] * 3)])
@@ -123,7 +123,7 @@ async def test_a_client_sends_its_backlog_for_all_partitions_at_once(start_node:
 
 
 @pytest.mark.parametrize("body_bytes_max", [64 * KiB, MiB])
-async def test_an_answer_names_a_thousand_records_at_most(
+async def test_response_lists_at_most_1000_invalid_records(
     start_node: Any, body_bytes_max: int
 ) -> None:
     node = await start_node(body_bytes_max=body_bytes_max)

@@ -62,7 +62,7 @@ def read(structure: Structure, message: Message, version: int, data: bytes) -> A
 
 
 @pytest.mark.parametrize(("message", "version"), SHARED_CASES)
-def test_both_write_the_same(message: Message, version: int) -> None:
+def test_encoding_matches_kafka_python(message: Message, version: int) -> None:
     chance = random.Random(version)
     for structure, kind in ((message.request, "Request"), (message.answer, "Response")):
         for _ in range(10):
@@ -76,7 +76,7 @@ def test_both_write_the_same(message: Message, version: int) -> None:
 
 
 @pytest.mark.parametrize(("message", "version"), CASES)
-def test_what_is_written_is_read(message: Message, version: int) -> None:
+def test_messages_round_trip(message: Message, version: int) -> None:
     chance = random.Random(version)
     data = written(message.request, message, version, made(message.request, chance))
     again = read(message.request, message, version, data)

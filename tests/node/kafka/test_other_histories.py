@@ -92,7 +92,7 @@ async def while_away(node: Any, change: Callable[[], object]) -> None:
     await node.start()
 
 
-async def test_a_topic_is_made_anew(node: Any, clients: Clients) -> None:
+async def test_clients_survive_a_recreated_topic(node: Any, clients: Clients) -> None:
     await clients.send("abc")
     assert await clients.read("c") == "abc"
     position = clients.consumer.position(clients.consumer.assignment())
@@ -106,7 +106,7 @@ async def test_a_topic_is_made_anew(node: Any, clients: Clients) -> None:
     assert (await clients.read("h")).endswith("defgh")
 
 
-async def test_the_cluster_is_made_anew(node: Any, clients: Clients) -> None:
+async def test_clients_survive_a_recreated_cluster(node: Any, clients: Clients) -> None:
     await clients.send("abc")
     assert await clients.read("c") == "abc"
     await while_away(node, lambda: shutil.rmtree(node.config.data))
@@ -117,7 +117,9 @@ async def test_the_cluster_is_made_anew(node: Any, clients: Clients) -> None:
     assert (await clients.read("j")).endswith("defghij")
 
 
-async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) -> None:
+async def test_clients_survive_a_cluster_restarted_from_older_data(
+    node: Any, clients: Clients
+) -> None:
     data, cluster_id = node.config.data, node.replica.status.cluster_id
     till = clients.new_producer("till")
 
@@ -152,7 +154,7 @@ async def test_the_cluster_goes_on_from_older_data(node: Any, clients: Clients) 
     assert await stored(node) == "abfghik"
 
 
-async def test_the_cluster_is_restored_from_a_backup(
+async def test_clients_survive_a_restore_from_backup(
     node: Any, clients: Clients, tmp_path: Path
 ) -> None:
     """Its terms go on above the backup's: epochs count on that, and so do votes for a log."""
@@ -176,7 +178,7 @@ async def test_the_cluster_is_restored_from_a_backup(
     assert await clients.read("z") == "xyz"
 
 
-async def test_each_answer_has_the_same_epochs(node: Any) -> None:
+async def test_all_responses_report_the_same_epochs(node: Any) -> None:
     async def read(end: Any, leader_epoch: int) -> dict[str, Any]:
         place = {"offset": 0, "leader_epoch": leader_epoch, "log_start_offset": -1}
         whole = {"replica": -1, "wait_ms": 0, "bytes_min": 1, "bytes_max": 1000, "isolation": 0}
@@ -203,7 +205,7 @@ async def test_each_answer_has_the_same_epochs(node: Any) -> None:
         assert errors == [FENCED_LEADER_EPOCH, 0, 0]
 
 
-async def test_a_fetch_behind_another_topics_record_is_refused(node: Any) -> None:
+async def test_fetch_after_a_record_of_an_earlier_topic_is_refused(node: Any) -> None:
     """kafka-python names its last record's epoch, and leaves the comparison to the broker."""
 
     async def read(end: Any, offset: int, fetched_epoch: int) -> dict[str, Any]:

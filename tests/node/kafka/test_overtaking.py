@@ -55,7 +55,9 @@ class ThrottlingGuard(UnlessRepeat):
 
 
 @pytest.mark.parametrize("is_at_once", [True, False])
-async def test_not_a_throttled_one(node: Any, producer_id: int, monkeypatch, is_at_once) -> None:
+async def test_batch_does_not_overtake_a_throttled_one(
+    node: Any, producer_id: int, monkeypatch, is_at_once
+) -> None:
     writes, submit = node.replica.writes, node.replica.writes.submit
 
     def crowded(command: Any, size: int, settle: Any, guard: Any = None) -> Any:
@@ -73,7 +75,9 @@ async def test_not_a_throttled_one(node: Any, producer_id: int, monkeypatch, is_
     assert await values(node) == "012"
 
 
-async def test_not_one_that_came_before_its_topic(node: Any, producer_id: int) -> None:
+async def test_batch_does_not_overtake_one_sent_before_its_topic_existed(
+    node: Any, producer_id: int
+) -> None:
     async with kafka(node.config.http) as end:
         assert await errors(end, producer_id, 5, topic="gone") == [UNKNOWN_TOPIC]
         await node.create("gone")
@@ -82,7 +86,9 @@ async def test_not_one_that_came_before_its_topic(node: Any, producer_id: int) -
     assert await values(node, "gone") == "56"
 
 
-async def test_a_client_that_gave_the_refused_one_up_goes_on(node: Any, producer_id: int) -> None:
+async def test_client_continues_after_abandoning_the_refused_batch(
+    node: Any, producer_id: int
+) -> None:
     async with kafka(node.config.http) as end:
         assert await errors(end, producer_id, 5, topic="gone") == [UNKNOWN_TOPIC]
         await node.create("gone")

@@ -103,7 +103,7 @@ REFUSED: dict[str, Callable[[KafkaEnd, dict[str, Any]], Awaitable[Any]]] = {
 
 
 @pytest.mark.parametrize("way", REFUSED)
-async def test_a_refused_part_makes_the_commit_fail(any_node: Any, way: str) -> None:
+async def test_refused_write_fails_the_commit(any_node: Any, way: str) -> None:
     """Also at the next leader, where the transaction outlives this one."""
     node = any_node
     await node.create("orders")
@@ -134,7 +134,7 @@ async def test_a_refused_part_makes_the_commit_fail(any_node: Any, way: str) -> 
         (Throttled, (HoldOffsets, RefuseParts)),
     ],
 )
-async def test_a_part_that_found_no_room_has_to_come_again(
+async def test_write_refused_for_lack_of_space_must_be_resent(
     node: Any, monkeypatch: pytest.MonkeyPatch, error: Any, refused: Any, comes_again: bool
 ) -> None:
     """Also if the log had no room for the refusal either."""
@@ -183,7 +183,9 @@ async def test_an_overloaded_leader_logs_its_refusal_for_the_next_one(node: Any)
     assert await values(node) == []
 
 
-async def test_a_batch_under_another_name_leaves_the_transaction_alone(any_node: Any) -> None:
+async def test_batch_with_another_transactional_id_does_not_affect_the_transaction(
+    any_node: Any,
+) -> None:
     await any_node.create("orders")
     async with kafka(any_node.config.http) as end:
         who = await registered(end)
@@ -203,7 +205,7 @@ async def test_a_record_without_a_key_is_invalid_in_a_transaction_too(any_node: 
         assert await send(end, who, 0, b"x", topic="states") == INVALID_RECORD
 
 
-async def test_a_transaction_is_its_own_producers_alone(node: Any) -> None:
+async def test_only_its_own_producer_can_use_a_transaction(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         who = await registered(end)
@@ -217,7 +219,7 @@ async def test_a_transaction_is_its_own_producers_alone(node: Any) -> None:
     assert await values(node) == ["a"]
 
 
-async def test_a_position_in_an_earlier_topic_makes_the_commit_fail(node: Any) -> None:
+async def test_offset_in_an_earlier_topic_fails_the_commit(node: Any) -> None:
     await node.create("orders")
     former = node.server.broker.topics.leader_epoch("orders") - 1
     async with kafka(node.config.http) as end:
@@ -229,7 +231,7 @@ async def test_a_position_in_an_earlier_topic_makes_the_commit_fail(node: Any) -
     assert await values(node) == []
 
 
-async def test_who_goes_on_after_a_final_refusal_fills_no_memory(old_node: Any) -> None:
+async def test_writes_after_a_final_refusal_use_no_memory(old_node: Any) -> None:
     node = old_node
     await node.create("states", **{"cleanup.policy": "compact"})
     async with kafka(node.config.http) as end:
@@ -242,7 +244,7 @@ async def test_who_goes_on_after_a_final_refusal_fills_no_memory(old_node: Any) 
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == INVALID_MAPPING
 
 
-async def test_a_part_that_comes_again_and_is_taken_is_no_longer_refused(any_node: Any) -> None:
+async def test_successful_retry_clears_the_refusal_of_a_write(any_node: Any) -> None:
     node = any_node
     await node.create("orders")
     async with kafka(node.config.http) as end:

@@ -88,7 +88,7 @@ async def gather(first: Reader, *others: Reader) -> None:
         await first.sync(first, *others[: count + 1])
 
 
-async def test_members_go_on_at_the_next_leader(node: Any, connect: Any) -> None:
+async def test_members_continue_after_a_leader_change(node: Any, connect: Any) -> None:
     await node.create("orders")
     first, second = await connect(node), await connect(node)
     await gather(first, second)
@@ -119,7 +119,7 @@ async def test_kafkajs_under_a_new_id_does_not_wait_for_its_old_session(
 @pytest.mark.parametrize(
     ("assignor", "topic"), [("range", "orders"), ("RoundRobinAssigner", "stock")]
 )
-async def test_another_newcomer_after_a_failover_puts_nobody_out(
+async def test_other_new_member_after_a_failover_evicts_no_member(
     node: Any, connect: Any, assignor: str, topic: str
 ) -> None:
     await node.create("orders")
@@ -132,7 +132,7 @@ async def test_another_newcomer_after_a_failover_puts_nobody_out(
     await asyncio.gather(quiet.join(), joining)
 
 
-async def test_who_was_thrown_out_commits_nothing_at_the_next_leader(
+async def test_evicted_member_cannot_commit_after_a_leader_change(
     node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
@@ -147,9 +147,7 @@ async def test_who_was_thrown_out_commits_nothing_at_the_next_leader(
     assert node.replica.groups.position("billing", "orders").offset == 100
 
 
-async def test_a_rebalance_that_was_due_begins_again_without_who_left(
-    node: Any, connect: Any
-) -> None:
+async def test_pending_rebalance_restarts_without_departed_members(node: Any, connect: Any) -> None:
     await node.create("orders")
     first, second = await connect(node), await connect(node)
     await gather(first, second)
@@ -160,7 +158,7 @@ async def test_a_rebalance_that_was_due_begins_again_without_who_left(
     assert (told["generation"], len(told["members"])) == (3, 1)
 
 
-async def test_sessions_run_at_a_leader_that_nobody_asks(
+async def test_sessions_expire_on_a_leader_that_gets_no_requests(
     node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(membership, "SESSION_S_MIN", 0.0)
@@ -186,7 +184,7 @@ async def test_a_generation_that_never_got_its_assignment_may_commit(
     await asyncio.gather(first.join(), joining)
 
 
-async def test_groups_are_written_as_they_are_when_the_level_rises(
+async def test_existing_groups_are_persisted_when_the_feature_level_rises(
     old_node: Any, connect: Any
 ) -> None:
     await old_node.create("orders")
@@ -200,7 +198,7 @@ async def test_groups_are_written_as_they_are_when_the_level_rises(
 
 
 @pytest.mark.parametrize("version", [5, 9])
-async def test_a_static_leader_that_restarts_stops_nobody(
+async def test_static_leader_restart_does_not_interrupt_the_group(
     node: Any, connect: Any, version: int
 ) -> None:
     """From version 9 on it hears that it leads, so that it goes on watching for new partitions."""
@@ -219,7 +217,7 @@ async def test_a_static_leader_that_restarts_stops_nobody(
     assert await former.commit() == FENCED_INSTANCE
 
 
-async def test_a_static_member_with_other_topics_is_assigned_anew(node: Any, connect: Any) -> None:
+async def test_static_member_with_different_topics_is_reassigned(node: Any, connect: Any) -> None:
     """Its new id counts at the next leader, too: being fenced would end its program."""
     await node.create("orders")
     former, again = await connect(node, "a"), await connect(node, "a")
@@ -238,7 +236,7 @@ async def test_a_static_member_with_other_topics_is_assigned_anew(node: Any, con
         ("connect", b"", [NON_EMPTY_GROUP]),
     ],
 )
-async def test_a_living_group_keeps_its_offsets_in_the_topics_that_it_reads(
+async def test_active_group_keeps_its_offsets_in_subscribed_topics(
     node: Any, connect: Any, protocol_type: str, metadata: bytes, errors: list[int]
 ) -> None:
     reader = await connect(node, protocol_type=protocol_type)
@@ -253,7 +251,7 @@ async def test_a_living_group_keeps_its_offsets_in_the_topics_that_it_reads(
     assert kept == (["orders"] if errors[-1] == 0 else ["clicks", "orders"])
 
 
-async def test_a_consumer_of_the_new_protocol_hears_that_it_is_not_spoken(node: Any) -> None:
+async def test_new_consumer_protocol_is_reported_as_unsupported(node: Any) -> None:
     def run() -> Any:
         at = ":".join(map(str, node.config.http))
         settings = {"bootstrap.servers": at, "group.id": "billing", "group.protocol": "consumer"}
@@ -268,7 +266,7 @@ async def test_a_consumer_of_the_new_protocol_hears_that_it_is_not_spoken(node: 
     assert "not supported" in (await asyncio.to_thread(run)).str()
 
 
-async def test_apply_judges_who_commits_a_negative_offset(
+async def test_apply_validates_the_committer_of_a_negative_offset(
     node: Any, connect: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.create("orders")

@@ -17,12 +17,12 @@ INVALID_CONFIG, NOT_CONTROLLER, UNKNOWN_TOPIC_ID = 40, 41, 100
 LONG, LIST = 5, 7
 
 
-def test_who_asks_while_nobody_leads_asks_again() -> None:
+def test_topic_request_without_a_leader_gets_a_retriable_error() -> None:
     """By an error about a partition's leader many clients take a topic for refused."""
     assert controller_refusal_of(NoLeader("nobody leads")).number == NOT_CONTROLLER
 
 
-async def test_how_a_broker_keeps_its_files_is_taken_and_means_nothing(node: Any) -> None:
+async def test_broker_storage_settings_are_accepted_and_ignored(node: Any) -> None:
     """Tools that copy topics send all settings that they find."""
     errors = []
     async with kafka(node.config.http) as end:
@@ -45,7 +45,7 @@ async def test_how_a_broker_keeps_its_files_is_taken_and_means_nothing(node: Any
     assert errors == [0, 0, 0, INVALID_CONFIG, INVALID_CONFIG]
 
 
-async def test_settings_are_told_as_they_are_asked_for(node: Any) -> None:
+async def test_settings_are_described_as_requested(node: Any) -> None:
     await node.create("orders")
     wanted = ["retention.ms", "no.such.thing", "cleanup.policy", "retention.ms"]
     resource = {"type": 2, "name": "orders", "settings": wanted}
@@ -70,7 +70,7 @@ async def test_an_empty_list_of_names_asks_for_all_settings(node: Any) -> None:
     assert answers[1] == answers[0]
 
 
-async def test_a_topic_goes_by_its_id(node: Any) -> None:
+async def test_topic_is_addressed_by_id(node: Any) -> None:
     """A later one of the same name has another: a reader hears that the first one is gone."""
     asked = {"may_create": False, "wants_operations": False}
     ids = []
@@ -98,7 +98,7 @@ async def errors_of(end: KafkaEnd, topic: dict[str, Any], asked: dict[str, Any])
     return [described["error"], one(read["topics"])["error"]]
 
 
-async def test_an_empty_name_beside_an_id_is_no_name(node: Any) -> None:
+async def test_empty_name_with_a_topic_id_is_treated_as_absent(node: Any) -> None:
     """So Java's `describeTopics` asks by id."""
     await node.create("orders")
     topics = [
@@ -109,14 +109,14 @@ async def test_an_empty_name_beside_an_id_is_no_name(node: Any) -> None:
     assert [(each["name"], each["error"]) for each in told["topics"]] == [("orders", 0), ("", 17)]
 
 
-async def test_a_pattern_leaves_out_the_systems_topics_only(node: Any) -> None:
+async def test_pattern_excludes_only_system_topics(node: Any) -> None:
     await node.replica.writes.note("_audit", b"{}", timeout_s=60)
     await node.replica.writes.create_stream("_schemas", {}, timeout_s=60)
     async with AIOKafkaConsumer(bootstrap_servers=":".join(map(str, node.config.http))) as consumer:
         assert await consumer.topics() == {"_schemas"}
 
 
-async def test_settings_take_kafkas_values(node: Any) -> None:
+async def test_settings_accept_kafka_values(node: Any) -> None:
     admin = AdminClient({"bootstrap.servers": ":".join(map(str, node.config.http))})
 
     def changed(name: str, operation: str, value: str) -> str | int:

@@ -19,7 +19,7 @@ OUTSIDER = {"group": "billing", "generation": -1, "member": "", "instance": None
 PLACE = of("orders", offset=1, leader_epoch=-1, metadata="")
 
 
-async def test_a_transaction_that_is_lost_is_aborted(old_node: Any) -> None:
+async def test_lost_transaction_is_aborted(old_node: Any) -> None:
     node = old_node
     await node.create("orders")
     async with kafka(node.config.http) as end:
@@ -36,7 +36,7 @@ async def test_a_transaction_that_is_lost_is_aborted(old_node: Any) -> None:
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["a"]
 
 
-async def test_who_was_told_that_it_is_lost_may_begin_the_next_one(old_node: Any) -> None:
+async def test_connection_notified_of_a_lost_transaction_may_begin_the_next(old_node: Any) -> None:
     """Only there: an answer that got lost with its connection told nobody anything."""
     node = old_node
     await node.create("orders")
@@ -48,7 +48,7 @@ async def test_who_was_told_that_it_is_lost_may_begin_the_next_one(old_node: Any
             assert error_of(await each.ask("AddPartitionsToTxn", **who, topics=PLACES)) == wanted
 
 
-async def test_who_takes_a_partition_over_waits_for_transactions_that_are_to_commit_there(
+async def test_new_partition_owner_waits_for_pending_transactional_offsets(
     any_node: Any,
 ) -> None:
     """Else it would begin where they began, and their work be done twice."""
@@ -105,7 +105,7 @@ async def test_a_transaction_outlives_its_leader_with_its_offsets(node: Any) -> 
     assert [record["value"] for record in (await node.read("orders"))["records"]] == ["a"]
 
 
-async def test_one_that_times_out_frees_its_offsets_without_a_request(node: Any) -> None:
+async def test_timed_out_transaction_frees_its_offsets_without_a_request(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         who = await registered(end, transaction_ms=1)
@@ -122,7 +122,7 @@ async def test_one_that_times_out_frees_its_offsets_without_a_request(node: Any)
 
 
 @pytest.mark.parametrize("tries_commit", [True, False])
-async def test_the_next_leader_tells_a_begun_one_from_the_commit_before(
+async def test_new_leader_distinguishes_an_open_transaction_from_the_previous_commit(
     node: Any, tries_commit: bool
 ) -> None:
     await node.create("orders")
@@ -141,7 +141,7 @@ async def test_the_next_leader_tells_a_begun_one_from_the_commit_before(
     assert len((await node.read("orders"))["records"]) == 2
 
 
-async def test_a_part_behind_the_end_opens_no_transaction(node: Any) -> None:
+async def test_write_after_the_end_opens_no_transaction(node: Any) -> None:
     await node.create("orders")
     async with kafka(node.config.http) as end:
         who = await registered(end)

@@ -100,7 +100,7 @@ async def test_no_batch_overtakes_a_throttled_one_after_an_abort(leader: Leader,
     assert leader.records == 2
 
 
-async def test_a_transaction_waits_while_others_have_all_the_room(leader: Leader) -> None:
+async def test_transaction_waits_while_others_use_the_whole_budget(leader: Leader) -> None:
     held = leader.feed.machine.held
     others = (64 << 20) - 100 - held.size
     held.size += others
@@ -113,7 +113,7 @@ async def test_a_transaction_waits_while_others_have_all_the_room(leader: Leader
     assert leader.records == 2
 
 
-async def test_a_transaction_that_timed_out_without_parts_takes_no_others(leader: Leader) -> None:
+async def test_timed_out_empty_transaction_accepts_no_writes(leader: Leader) -> None:
     await leader.commit()
     await leader.open()
     async with asyncio.timeout(60):
@@ -128,7 +128,7 @@ async def test_a_transaction_that_timed_out_without_parts_takes_no_others(leader
 
 
 @UNLOGGED
-async def test_a_late_refusal_leaves_a_committed_transaction_alone(
+async def test_late_refusal_does_not_affect_a_committed_transaction(
     leader: Leader, throttled
 ) -> None:
     await leader.commit()
@@ -141,7 +141,9 @@ async def test_a_late_refusal_leaves_a_committed_transaction_alone(
 
 
 @pytest.mark.parametrize("was_committed", [True, False])
-async def test_after_a_restore_no_second_half_is_committed(leader: Leader, was_committed) -> None:
+async def test_partial_transaction_is_not_committed_after_a_restore(
+    leader: Leader, was_committed
+) -> None:
     """The first half may have gone to the lost cluster, however often partitions are added."""
     if was_committed:
         await leader.commit()
@@ -179,7 +181,7 @@ async def test_a_small_transaction_takes_two_entries(committed: Leader) -> None:
     assert (committed.logged, committed.records) == (["HoldBatch", "EndTransaction"], 2)
 
 
-async def test_no_begin_is_logged_behind_the_end(leader: Leader, monkeypatch) -> None:
+async def test_no_begin_is_logged_after_the_end(leader: Leader, monkeypatch) -> None:
     monkeypatch.setattr(replicated_transactions, "BEGIN_S", 0)
     await leader.commit()
     await leader.open()
@@ -191,7 +193,7 @@ async def test_no_begin_is_logged_behind_the_end(leader: Leader, monkeypatch) ->
 @UNLOGGED
 @pytest.mark.parametrize("terms", [0, 1])
 @pytest.mark.parametrize("stream", ["s", "t"])
-async def test_a_refused_first_part_counts_without_a_begin_in_the_log(
+async def test_refused_first_write_counts_without_a_logged_begin(
     committed: Leader, throttled, terms: int, stream: str
 ) -> None:
     committed.status.term += terms
@@ -201,14 +203,14 @@ async def test_a_refused_first_part_counts_without_a_begin_in_the_log(
     await committed.transactions.abort(committed.producer, 1)
 
 
-async def test_the_next_leader_takes_parts_without_a_begin_in_the_log(committed: Leader) -> None:
+async def test_new_leader_accepts_writes_without_a_logged_begin(committed: Leader) -> None:
     committed.status.term += 1
     assert await committed.send(1) == 0
     await committed.commit()
     assert committed.records == 2
 
 
-async def test_a_part_that_comes_during_the_abort_is_not_in_the_next_one(leader: Leader) -> None:
+async def test_write_during_an_abort_does_not_join_the_next_transaction(leader: Leader) -> None:
     aborting = asyncio.create_task(leader.transactions.abort(leader.producer, 1))
     await asyncio.sleep(0)
     assert await leader.send(1) != 0

@@ -55,7 +55,7 @@ async def test_confluent_kafka_commits_offsets_after_it_lost_all_connections(nod
     assert [record["value"] for record in records] == ["before", "after"]
 
 
-async def test_only_librdkafka_is_cut_off_and_only_while_its_offsets_are_missing(
+async def test_only_librdkafka_is_disconnected_and_only_while_its_offsets_are_missing(
     node: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await node.create("orders")

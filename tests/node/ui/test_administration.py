@@ -13,7 +13,7 @@ from support.processes import ProcessCluster, http
 pytestmark = ONE_LOOP
 
 
-async def test_the_life_of_a_stream(shared_cluster: ProcessCluster, visit) -> None:
+async def test_stream_lifecycle_in_the_web_ui(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     url = shared_cluster.url("n1")
     tab = await visit(f"{url}/#/streams")
@@ -63,7 +63,7 @@ async def test_the_life_of_a_stream(shared_cluster: ProcessCluster, visit) -> No
     await tab.get_by_text("No streams yet").wait_for()
 
 
-async def test_a_topic_is_all_its_partitions(shared_cluster: ProcessCluster, visit) -> None:
+async def test_topic_actions_cover_all_partitions(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     url = shared_cluster.url("n1")
     admin = AIOKafkaAdminClient(bootstrap_servers=url.removeprefix("http://"))
@@ -89,7 +89,7 @@ async def test_a_topic_is_all_its_partitions(shared_cluster: ProcessCluster, vis
     await tab.get_by_text("No streams yet").wait_for()
 
 
-async def test_the_life_of_a_node(cluster: ProcessCluster, visit) -> None:
+async def test_node_lifecycle_in_the_web_ui(cluster: ProcessCluster, visit) -> None:
     leader = await cluster.leader()
     successor = next(name for name in cluster.initial_members if name != leader)
     tab = await visit(cluster.url(successor))

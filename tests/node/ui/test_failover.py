@@ -27,7 +27,7 @@ SHOWN_S = 30.0
         ("the leader", signal.SIGSTOP),
     ],
 )
-async def test_a_lost_leaders_successor_is_shown_at_once(
+async def test_new_leader_is_shown_immediately_after_failover(
     cluster: ProcessCluster, visit, came_from: str, fault: signal.Signals
 ) -> None:
     leader = await cluster.leader()

@@ -14,7 +14,7 @@ pytestmark = ONE_LOOP
 MARKUP = "<img src=x onerror=alert(1)><script>alert(2)</script>"
 
 
-async def test_what_clients_wrote_is_text(shared_cluster: ProcessCluster, visit) -> None:
+async def test_record_content_is_rendered_as_text(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("odd")
@@ -111,9 +111,7 @@ async def test_a_stream_is_followed_as_it_grows(shared_cluster: ProcessCluster, 
         assert await tab.locator(".offset").all_inner_texts() == ["2", "1", "0"]
 
 
-async def test_a_tab_that_nobody_sees_asks_for_next_to_nothing(
-    shared_cluster: ProcessCluster, visit
-) -> None:
+async def test_hidden_tab_makes_almost_no_requests(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     tab = await visit(shared_cluster.url("n1"))
     await tab.get_by_text("All three nodes are healthy; one can fail without an outage.").wait_for()
@@ -128,7 +126,9 @@ async def test_a_tab_that_nobody_sees_asks_for_next_to_nothing(
     assert not asked
 
 
-async def test_many_streams_are_shown_in_one_order(shared_cluster: ProcessCluster, visit) -> None:
+async def test_many_streams_are_shown_in_global_order(
+    shared_cluster: ProcessCluster, visit
+) -> None:
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:
         for name in ("one-a", "one-b"):
@@ -151,7 +151,7 @@ async def test_many_streams_are_shown_in_one_order(shared_cluster: ProcessCluste
         assert ["one-a" in text for text in await rows.all_inner_texts()] == [True, False]
 
 
-async def test_the_log_ends_at_a_time_by_the_records_own(shared_cluster: ProcessCluster, visit):
+async def test_log_view_until_filters_by_record_timestamp(shared_cluster: ProcessCluster, visit):
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("timed")
@@ -162,7 +162,7 @@ async def test_the_log_ends_at_a_time_by_the_records_own(shared_cluster: Process
     assert ["imported" in each for each in await tab.locator("summary").all_inner_texts()] == [True]
 
 
-async def test_a_search_says_how_far_it_has_come(shared_cluster: ProcessCluster, visit) -> None:
+async def test_search_shows_its_progress(shared_cluster: ProcessCluster, visit) -> None:
     await shared_cluster.leader()
     async with AsyncClient(shared_cluster.url("n1")) as log:
         await log.create_stream("far")

@@ -30,7 +30,9 @@ async def cluster(tmp_path: Path) -> AsyncIterator[ProcessCluster]:
     processes.stop()
 
 
-async def test_the_page_asks_for_a_token_and_makes_others(cluster: ProcessCluster, visit) -> None:
+async def test_web_ui_prompts_for_a_token_and_creates_others(
+    cluster: ProcessCluster, visit
+) -> None:
     tab = await visit(cluster.url("n1"))
     for token, answer in (("wrong", "is unknown"), (ROOT, "All three nodes are healthy")):
         await tab.get_by_role("textbox", name="Token").fill(token)

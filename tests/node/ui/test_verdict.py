@@ -56,7 +56,7 @@ async def say(alone: ProcessCluster, visit) -> Any:
     return say
 
 
-async def test_a_verdict_says_what_may_fail_and_what_is_wrong(say) -> None:
+async def test_verdict_shows_fault_tolerance_and_current_problems(say) -> None:
     assert await say(1) == ["The only node is healthy; if it fails, the log is unavailable."]
     assert await say(2) == ["Both nodes are healthy; any failure causes an outage."]
     assert await say(3) == ["All three nodes are healthy; one can fail without an outage."]
@@ -92,7 +92,7 @@ async def test_a_verdict_says_what_may_fail_and_what_is_wrong(say) -> None:
     assert await say.tab.evaluate(ADVICE, cluster) == ["Revoke some: `cute token revoke NAME`."]
 
 
-async def test_what_nodes_repeat_is_one_event(say) -> None:
+async def test_repeated_node_reports_are_one_event(say) -> None:
     """Two nodes say once a minute that n3 is not heard, then that it is over; it happens again."""
 
     def line(minute: int, event: str, **facts: Any) -> dict[str, Any]:

@@ -91,7 +91,7 @@ async def test_a_long_list_says_that_there_is_more(url: str, visit) -> None:
     await tab.get_by_role("heading", name="group-149").wait_for()
 
 
-async def test_what_workers_gave_up_is_sent_again(url: str, visit) -> None:
+async def test_dead_letters_can_be_resent(url: str, visit) -> None:
     tab = await signed_in(visit, f"{url}/#/groups/mailers")
     await tab.get_by_role("cell", name="workers").wait_for()
     job = tab.get_by_role("row", name="worker-1").first
@@ -105,7 +105,9 @@ async def test_what_workers_gave_up_is_sent_again(url: str, visit) -> None:
         await tab.get_by_text(said).wait_for()
 
 
-async def test_who_may_see_little_hears_what_is_missing(node: tuple[str, str], visit) -> None:
+async def test_restricted_token_is_shown_the_missing_permission(
+    node: tuple[str, str], visit
+) -> None:
     url, reader = node
     tab = await signed_in(visit, f"{url}/#/streams", reader)
     await tab.get_by_role("link", name="jobs.dead").wait_for()
