@@ -1,12 +1,25 @@
-"""A cluster of three real nodes for tests, with fault injection."""
+"""Clusters of real node processes for tests.
+
+`CuteCluster` is the public one, with fault injection. `ProcessCluster` runs the plain `cute node`
+with any settings, for this project's own tests, campaigns and benchmarks.
+"""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import signal
 import socket
+import ssl
+import subprocess
+import sys
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+import weakref
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, suppress
+from dataclasses import dataclass
 from http import HTTPStatus
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Final, Self
 
@@ -19,6 +32,9 @@ NAMES: Final = ("n1", "n2", "n3")
 SETTLE_S: Final = 60.0
 """The longest wait for nodes to follow a leader; a busy machine needs some seconds."""
 POLL_S: Final = 0.01
+CUTE: Final = (sys.executable, "-P", "-m", "cute_logger.node.cli.main")
+NO_SYSTEM_CAS: Final = {"SSL_CERT_FILE": os.devnull}
+"""Saves an eighth of a node's start-up: importing aiohttp loads the system's CA certificates."""
 
 
 class CuteCluster:
@@ -203,6 +219,205 @@ class CuteCluster:
 
     def _is_majority(self, names: Sequence[str]) -> bool:
         return 2 * len(names) > len(self._nodes)
+
+
+@dataclass(frozen=True, slots=True)
+class Site:
+    """The address, disk and environment of one node of a `ProcessCluster`."""
+
+    host: str
+    data: Path
+    """The parent of the node's data folder."""
+    prefix: tuple[str, ...]
+    """A command that execs the node's command, for example in a network namespace."""
+
+
+class ProcessCluster:
+    """Nodes n1, n2, … as `cute node` processes, which can be signalled, killed and restarted.
+
+    Each node keeps its ports, data folder and log file across restarts.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        count: int = 3,
+        settings: tuple[str, ...] = (),
+        sites: Mapping[str, Site] | None = None,
+        certificates: Path | None = None,
+        ports: Sequence[int] = (),
+    ) -> None:
+        """Prepare the nodes without starting them.
+
+        With `certificates`, a folder made by `cute certs init`, they use TLS. `ports`, two per
+        node, are needed in other network namespaces, where this process cannot reserve any.
+        """
+        if not ports:
+            reserved = [_reserved_port() for _ in range(2 * count)]
+            ports = [port.getsockname()[1] for port in reserved]
+            for port in reserved:
+                weakref.finalize(self, port.close)
+        names = [f"n{i}" for i in range(1, count + 1)]
+        self.http = dict(zip(names, ports[:count], strict=True))
+        self.raft = dict(zip(names, ports[count:], strict=True))
+        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.folder = folder
+        self.initial_members = names
+        """The nodes that `--cluster` lists; the others start with `--join`."""
+        self.joining: set[str] = set()
+        """Initial members that start with `--join`, too."""
+        self._settings = settings
+        self._certificates = certificates
+        self.sites = {name: (sites or {}).get(name, Site(HOST, folder, ())) for name in names}
+        self.variables: dict[str, str] = {}
+        """Environment variables that `cute` needs to reach the nodes."""
+        self.trust: ssl.SSLContext | bool = True
+        """The value for aiohttp's `ssl` argument."""
+        if certificates is not None:
+            self.variables = {"CUTE_CA": str(certificates / "ca.pem")}
+            self.trust = ssl.create_default_context(cafile=certificates / "ca.pem")
+
+    @classmethod
+    @asynccontextmanager
+    async def running(
+        cls,
+        folder: Path,
+        *settings: str,
+        count: int = 3,
+        tls: bool = False,
+        root_token: str | None = None,
+    ) -> AsyncIterator[Self]:
+        """Yield a cluster that has a leader, and stop it afterwards."""
+        folder.mkdir(exist_ok=True)  # noqa: ASYNC240  # nothing else runs yet
+        if root_token is not None:
+            (folder / "root").touch(0o600)
+            (folder / "root").write_text(root_token)
+            settings += ("--root-token-file", str(folder / "root"))
+        certificates = _certify(folder / "certificates", count) if tls else None
+        cluster = cls(folder, count, settings, certificates=certificates)
+        cluster.variables |= {"CUTE_TOKEN": root_token} if root_token else {}
+        try:
+            cluster.start()
+            await cluster.leader()
+            yield cluster
+        finally:
+            cluster.stop()
+
+    @property
+    def urls(self) -> list[str]:
+        return [self.url(name) for name in self.http]
+
+    def url(self, name: str) -> str:
+        scheme = "http" if self._certificates is None else "https"
+        return f"{scheme}://{self.sites[name].host}:{self.http[name]}"
+
+    def data_of(self, name: str) -> Path:
+        """Return the node's data folder."""
+        return self.sites[name].data / name
+
+    def log_of(self, name: str) -> str:
+        return (self.folder / f"{name}.log").read_text(errors="replace")
+
+    def rss_bytes(self, name: str) -> int:
+        statm = Path(f"/proc/{self.processes[name].pid}/statm").read_text()
+        return int(statm.split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+    def start(self, *names: str) -> None:
+        """Start these nodes, or all, without waiting for them."""
+        for name in names or self.http:
+            with (self.folder / f"{name}.log").open("ab") as log:
+                self.processes[name] = subprocess.Popen(  # noqa: S603  # the product's own command
+                    [*self.sites[name].prefix, *CUTE, "node", *self._arguments_of(name)],
+                    stdin=subprocess.DEVNULL,
+                    stdout=log,
+                    stderr=log,
+                    env=os.environ | NO_SYSTEM_CAS,
+                )
+
+    def signal(self, number: signal.Signals, *names: str) -> None:
+        """Send the signal to these nodes, or all."""
+        for name in names or self.http:
+            self.processes[name].send_signal(number)
+
+    def kill(self, *names: str) -> None:
+        """Kill these nodes, or all, as `kill -9` does, and wait until they are gone."""
+        self.signal(signal.SIGKILL, *names)
+        for name in names or self.http:
+            self.processes[name].wait(SETTLE_S)
+
+    def stop(self) -> None:
+        """Stop all nodes gracefully, or kill those for which that fails."""
+        for process in self.processes.values():
+            process.send_signal(signal.SIGCONT)
+            process.terminate()
+        for process in self.processes.values():
+            try:
+                process.wait(SETTLE_S)
+            except subprocess.TimeoutExpired:
+                process.kill()
+                process.wait()
+
+    async def leader(self, deadline_s: float = 2 * SETTLE_S) -> str:
+        """Wait until all running nodes are ready and follow one leader, and return it."""
+        deadline = time.monotonic() + deadline_s
+        while (leader := await asyncio.to_thread(self._agreed_leader)) is None:
+            if time.monotonic() > deadline:
+                logs = (f"{name}:\n{self.log_of(name)[-2000:]}" for name in self.processes)
+                raise TimeoutError("\n".join([f"no leader within {deadline_s} s", *logs]))
+            await asyncio.sleep(2 * POLL_S)
+        return leader
+
+    def _arguments_of(self, name: str) -> list[str]:
+        known = dict.fromkeys([*self.initial_members, name])
+        members = ",".join(f"{n}={self.sites[n].host}:{self.raft[n]}" for n in known)
+        host = self.sites[name].host
+        arguments = ["--id", name, "--data", str(self.data_of(name)), "--cluster", members]
+        arguments += ["--http", f"{host}:{self.http[name]}", "--raft", f"{host}:{self.raft[name]}"]
+        arguments += self._settings
+        if (folder := self._certificates) is not None:
+            arguments += [f"--tls-cert={folder / name}.pem", f"--tls-key={folder / name}-key.pem"]
+            arguments.append(f"--tls-ca={folder / 'ca.pem'}")
+        if name not in self.initial_members or name in self.joining:
+            arguments.append("--join")
+        return arguments
+
+    def _agreed_leader(self) -> str | None:
+        running = [name for name, process in [*self.processes.items()] if process.poll() is None]
+        leaders = set()
+        for name in running:
+            if (leader := self._leader_of(name)) not in running:
+                return None
+            leaders.add(leader)
+        return leaders.pop() if len(leaders) == 1 else None
+
+    def _leader_of(self, name: str) -> str | None:
+        """Return the leader that the node follows, or None if it is not ready."""
+        address, timeout_s = (self.sites[name].host, self.http[name]), SETTLE_S / 2
+        connection = (
+            HTTPSConnection(*address, timeout=timeout_s, context=self.trust)
+            if isinstance(self.trust, ssl.SSLContext)
+            else HTTPConnection(*address, timeout=timeout_s)
+        )
+        token = self.variables.get("CUTE_TOKEN")
+        headers = {"Authorization": f"Bearer {token}"} if token else {}
+        with closing(connection), suppress(OSError, HTTPException):
+            connection.request("GET", "/readyz", headers=headers)
+            with connection.getresponse() as response:
+                if response.status == HTTPStatus.OK:
+                    return response.headers["Cute-Leader"]
+        return None
+
+
+def _certify(folder: Path, count: int) -> Path:
+    """Write a CA and certificates for `count` nodes on loopback into a new folder; return it."""
+    from ..node.cli.certs.authority import opened, write  # needs the extra `node`
+
+    folder.mkdir()
+    authority, _ = opened(folder)
+    write(folder, authority.files)
+    for number in range(1, count + 1):
+        write(folder, authority.certify(f"n{number}", {HOST}, 365))
+    return folder
 
 
 def _reserved_port() -> socket.socket:

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing
 from support.command import start_cute
-from support.up import running_up
 
 DOCS: Final = Path(__file__).parents[2] / "docs"
 WIDE: Final = {"width": 1320, "height": 880}
@@ -109,12 +109,12 @@ async def drill(browser: Any, folder: Path) -> None:
 
 async def main(minutes: float) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        async with running_up(Path(folder)) as up, AsyncClient(up.urls) as log:
+        async with ProcessCluster.running(Path(folder)) as nodes, AsyncClient(nodes.urls) as log:
             working = asyncio.create_task(work(log))
             await asyncio.wait({working}, timeout=minutes * 60)
             async with chromium() as browser:
                 for name, path, colours, size in VIEWS:
-                    url = f"{up.urls[0]}/#/{path}"
+                    url = f"{nodes.urls[0]}/#/{path}"
                     await take(browser, url, f"page/{name}", colours, size, SETTLED_MS)
             working.cancel()
             await asyncio.wait({working})

@@ -18,7 +18,7 @@ import schemathesis
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.state.tokens import Role
-from support.up import running_up
+from cute_logger.testing.cluster import ProcessCluster
 
 TESTS: Final = Path(__file__).parents[1]
 DOCUMENT: Final = TESTS.parent / "docs" / "openapi.json"
@@ -58,19 +58,16 @@ def map_headers(_context: Any, given: dict[str, Any] | None) -> dict[str, Any] |
 
 async def ask(caller: str, examples: int, folder: Path) -> int:
     """Make the requests as this caller; return 0 if every answer was right."""
-    secret = folder / "root"
-    secret.touch(mode=0o600)
-    secret.write_text("root-token")
-    guard = {} if caller == "open" else {"CUTE_ROOT_TOKEN_FILE": str(secret)}
-    async with running_up(folder / "data", **guard) as up:
+    root_token = None if caller == "open" else "root-token"
+    async with ProcessCluster.running(folder / "data", root_token=root_token) as nodes:
         headers: tuple[str, ...] = ()
         if caller in get_args(Role):
-            async with AsyncClient(up.urls, token="root-token") as log:
+            async with AsyncClient(nodes.urls, token="root-token") as log:
                 token = await log.create_token("contract", caller)
             headers = ("--header", f"Authorization: Bearer {token}")
         process = await asyncio.create_subprocess_exec(
             *(Path(sys.executable).with_name("schemathesis"), "run", DOCUMENT, *headers),
-            *("--url", up.urls[0], "--phases", "coverage,fuzzing"),
+            *("--url", nodes.urls[0], "--phases", "coverage,fuzzing"),
             *("--max-examples", str(examples), "--checks", ",".join(CHECKS)),
             *("--request-timeout", "30", "--warnings", "off", "--continue-on-failure"),
             cwd=folder,

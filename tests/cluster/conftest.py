@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 
 @pytest.fixture

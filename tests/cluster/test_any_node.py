@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from support.processes import ProcessCluster, http
+from cute_logger.testing.cluster import ProcessCluster
+from support.processes import http
 
 
 async def test_write_to_each_node_read_from_each_node(shared_cluster: ProcessCluster) -> None:

@@ -21,8 +21,9 @@ from cute_logger.node.cli.backup.catalog import load, names_in
 from cute_logger.node.cli.backup.location import Folder
 from cute_logger.node.cli.backup.restoring import check
 from cute_logger.node.cli.output import ByteBar
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
-from support.processes import ProcessCluster, http
+from support.processes import http
 
 from .test_crashes import load_on
 

@@ -11,8 +11,9 @@ from typing import Any
 import pytest
 
 from cute_logger import Client, MembershipConflict
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
-from support.processes import ProcessCluster, http
+from support.processes import http
 from support.runbooks import Runbook
 
 

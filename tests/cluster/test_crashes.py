@@ -12,10 +12,10 @@ import time
 from collections.abc import AsyncIterator
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, start_cute
 from support.extent import extent
 from support.history import History, served_by
-from support.processes import ProcessCluster
 
 
 @contextlib.asynccontextmanager

@@ -15,8 +15,8 @@ import pytest
 from cute_logger.client import ClusterInfo, NodeInfo
 from cute_logger.node.cli.health import doctor_command
 from cute_logger.node.cli.health.findings import Survey, diagnose
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here
-from support.processes import ProcessCluster
 from support.runbooks import PAGES, Runbook
 
 

@@ -7,7 +7,7 @@ import asyncio
 import aiohttp
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 
 async def through_the_door(url: str, count: int) -> None:

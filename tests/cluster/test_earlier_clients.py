@@ -7,8 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
-from support.processes import ProcessCluster
 
 PROGRAM = Path(__file__).parents[1] / "builds" / "use.py"
 

@@ -10,9 +10,9 @@ from data_folders import busy, level_5, level_6
 
 from cute_logger.client import AsyncClient
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.testing.cluster import ProcessCluster
 from support.data_folders import copied, facts_of
 from support.kafka import kafka
-from support.processes import ProcessCluster
 
 
 @pytest.mark.parametrize(("name", "facts"), [("level-1", busy.facts), ("level-5", level_5.facts)])

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger import Client, TxAppend, TxCommit
+from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
-from support.processes import ProcessCluster, Site
 
 
 @pytest.fixture

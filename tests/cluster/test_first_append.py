@@ -11,9 +11,9 @@ from typing import Any
 import aiohttp
 import pytest
 
-from benchmarks.tools.process_cluster import process_cluster
 from cute_logger import AsyncClient, Forbidden, UnknownStream
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
 
 
@@ -76,7 +76,7 @@ async def test_the_shell_creates(cute_cluster: CuteCluster, options: tuple[str, 
 async def test_creating_needs_the_right_to_write_and_is_audited_once(tmp_path: Path) -> None:
     root = "a-root-token-for-this-test-only-0123456789"
     async with (
-        process_cluster(tmp_path, root_token=root) as nodes,
+        ProcessCluster.running(tmp_path, root_token=root) as nodes,
         AsyncClient(nodes.urls, token=root) as admin,
     ):
         token = await admin.create_token("shop", "write", streams=["orders"])

@@ -14,10 +14,10 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.certificates import certified
 from support.extent import beyond_sample, sampled
 from support.floods import FLOODS, MIB, RAFT_FLOODS, RAFT_TLS_FLOODS, flooded, prepare
-from support.processes import ProcessCluster
 
 CALM = "--election-timeout-min 5s --election-timeout-max 6s --check-quorum 5s"
 """The floods share the machine's processors with the nodes."""

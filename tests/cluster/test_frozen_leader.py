@@ -9,7 +9,8 @@ import pytest
 
 from cute_logger.client import AsyncClient
 from cute_logger.client.transport import caller
-from support.processes import ProcessCluster, http
+from cute_logger.testing.cluster import ProcessCluster
+from support.processes import http
 
 SOON_S = 30
 """Well before somebody gives up who only waits."""

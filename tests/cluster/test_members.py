@@ -5,8 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.ports import free_ports
-from support.processes import ProcessCluster, http
+from support.processes import http
 from support.runbooks import Runbook
 
 

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 
 from cute_logger.client import AsyncClient
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 Follow = Callable[[AsyncClient], AsyncGenerator[bytes, None]]
 

@@ -11,8 +11,8 @@ import pytest
 
 from cute_logger.client import AsyncClient, Record, TxAppend
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.data_folders import copied
-from support.processes import ProcessCluster
 
 NAMES = [f"o-{number}" for number in range(8)]
 WRITERS, EACH, PARTS = 6, 10, 4

@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.ports import free_ports
-from support.processes import ProcessCluster
 from support.runbooks import Runbook
 
 

@@ -6,10 +6,10 @@ import asyncio
 import signal
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
 from support.extent import extent
 from support.history import load_on
-from support.processes import ProcessCluster
 from support.runbooks import Runbook
 
 

@@ -14,11 +14,11 @@ import pytest
 
 from cute_logger.client import AsyncClient, ConditionFailed, NoMatch, Record, TxAppend
 from cute_logger.replication.levels import FIRST_LEVEL, NEWEST_LEVEL, build_version
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 from support.extent import beyond_sample
 from support.history import load_on, served_by
 from support.kafka import batch, kafka, of, one
-from support.processes import ProcessCluster
 
 SMALL_LOG = (
     *("--wal-retain-bytes", "0", "--wal-segment-bytes", "1MiB"),

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient, Unauthenticated
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.replicas import until
 from support.runbooks import Runbook
 

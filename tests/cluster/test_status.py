@@ -6,7 +6,8 @@ import asyncio
 import signal
 from typing import Any
 
-from support.processes import ProcessCluster, http
+from cute_logger.testing.cluster import ProcessCluster
+from support.processes import http
 
 DEADLINE_S = 60
 

@@ -7,10 +7,10 @@ import tarfile
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster, Site
 from support.clocks import Clock
 from support.command import cute
 from support.ports import free_ports
-from support.processes import ProcessCluster, Site
 
 
 async def test_a_bundle_has_what_helps_and_neither_records_nor_secrets(

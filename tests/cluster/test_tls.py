@@ -12,10 +12,11 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster, Site
 from support import netns
 from support.command import cute
 from support.netns import Network
-from support.processes import ProcessCluster, Site
+from support.ports import free_ports
 from support.replicas import until
 from support.sniffer import sniffing
 
@@ -37,7 +38,7 @@ async def cluster(network: Network, tmp_path: Path) -> AsyncIterator[ProcessClus
     await make_certificates(folder, network)
     sites = {name: Site(network.hosts[name], tmp_path, network.prefix(name)) for name in NAMES}
     without_tokens = ("--insecure",)
-    cluster = ProcessCluster(tmp_path, 3, without_tokens, sites, certificates=folder)
+    cluster = ProcessCluster(tmp_path, 3, without_tokens, sites, folder, free_ports(6))
     cluster.start()
     with network.entered():
         try:

@@ -15,12 +15,12 @@ from pathlib import Path
 import pytest
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster, Site
 from support import disks, tracing
 from support.alerts import Scrape, check_raised, scrape
 from support.certificates import certified
 from support.clocks import Clock
 from support.disks import Disk
-from support.processes import ProcessCluster, Site
 from support.replicas import until
 from support.runbooks import Runbook
 from support.tracing import SYNCS, Injection

@@ -6,7 +6,7 @@ import asyncio
 import sys
 
 from cute_logger.client import AsyncClient, Record, Worker
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 JOBS = 400
 KEYS = 16

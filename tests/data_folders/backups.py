@@ -22,10 +22,10 @@ from typing import Any, Final
 from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.testing.cluster import CUTE, ProcessCluster
 from support.builds import LEVEL_5, LEVEL_6, command_of
 from support.data_folders import commit
 from support.kafka import kafka
-from support.processes import CUTE, ProcessCluster
 
 from . import busy, level_6
 

@@ -19,8 +19,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient, Record, TxAppend, TxCommit
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_1, command_of
-from support.processes import ProcessCluster
 
 HERE: Final = Path(__file__).parent
 SETTINGS: Final = (

@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_5, command_of
 from support.kafka import KafkaEnd, batch, kafka, of
-from support.processes import ProcessCluster, http
+from support.processes import http
 
 from . import busy
 

@@ -20,10 +20,10 @@ from typing import Any, Final
 from zlib import crc32
 
 from cute_logger.client import AsyncClient, Record, TxAppend
+from cute_logger.testing.cluster import ProcessCluster
 from support.builds import LEVEL_6, command_of
 from support.data_folders import commit
 from support.kafka import KafkaEnd, batch, kafka, of, one
-from support.processes import ProcessCluster
 
 from . import busy, level_5
 

@@ -19,9 +19,9 @@ from typing import Any
 import pytest
 import yaml
 
+from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.machines import ROOT, Machine
-from support.processes import CUTE
 from support.replicas import until
 
 MANIFESTS = ROOT / "deploy/kubernetes"

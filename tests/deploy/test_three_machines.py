@@ -16,9 +16,9 @@ from typing import Any, TypeAlias
 
 import pytest
 
+from cute_logger.testing.cluster import CUTE
 from support import netns
 from support.machines import ROOT, Machine
-from support.processes import CUTE
 from support.replicas import until
 
 START_S = 180

@@ -17,8 +17,8 @@ from pathlib import Path
 import pytest
 
 from cute_logger import Client, UnknownKey
+from cute_logger.testing.cluster import CUTE, ProcessCluster, Site
 from support.clocks import Clock
-from support.processes import CUTE, ProcessCluster, Site
 
 PAGE = (Path(__file__).parents[2] / "docs" / "erasure.md").read_text()
 VAULT, PROGRAM = re.findall(r"^```python\n(.*?)^```$", PAGE, re.MULTILINE | re.DOTALL)

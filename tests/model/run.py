@@ -17,8 +17,8 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.client import AsyncClient, OutcomeUnknown
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute
-from support.processes import ProcessCluster
 
 from .contents import Contents
 from .model import Content, Difference, Model, Partition, expect, require

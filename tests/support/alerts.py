@@ -18,7 +18,7 @@ import pytest
 import yaml
 from prometheus_client.parser import text_string_to_metric_families
 
-from .processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 RULES: Final = Path(__file__).parents[2] / "deploy/monitoring/alerts.yaml"
 USED: Final = frozenset(re.findall(r"\bcute_\w+", RULES.read_text()))

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster, Site
 from cute_logger.testing.drill.judge import judge
 from cute_logger.testing.drill.observations import Violation
 
@@ -19,7 +20,7 @@ from .clocks import Clock
 from .disks import MIB, Disk
 from .load import Load
 from .netns import Network
-from .processes import ProcessCluster, Site
+from .ports import free_ports
 from .tracing import Injection
 
 NAMES: Final = ("n1", "n2", "n3")
@@ -53,7 +54,9 @@ class Arena:
             self.disks = {name: self._disk(name) for name in NAMES}
             self.clocks = {name: Clock(folder / f"{name}.clock") for name in NAMES}
             sites = {name: self._site(name) for name in NAMES}
-            self.cluster = ProcessCluster(folder, len(NAMES), SETTINGS, sites)
+            self.cluster = ProcessCluster(
+                folder, len(NAMES), SETTINGS, sites, ports=free_ports(2 * len(NAMES))
+            )
             self._closing.callback(self.cluster.stop)
             self._closing.callback(self.stop_injecting)
             self.cluster.start()

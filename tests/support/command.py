@@ -14,8 +14,7 @@ from dataclasses import dataclass
 from unittest import mock
 
 from cute_logger.node.cli.main import run
-
-CUTE = [sys.executable, "-P", "-m", "cute_logger.node.cli.main"]
+from cute_logger.testing.cluster import CUTE
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,8 +10,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 
 from cute_logger.client import AsyncClient, OutcomeUnknown, Receipt, Refused
-
-from .processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 
 @dataclass

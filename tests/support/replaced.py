@@ -12,8 +12,8 @@ from typing import Final
 from cute_logger.client import AsyncClient, ClusterInfo
 from cute_logger.replication.engine.forced_recovery import force
 from cute_logger.replication.levels import NEWEST_LEVEL
+from cute_logger.testing.cluster import ProcessCluster
 
-from .processes import ProcessCluster
 from .two_sites import eventually
 
 ROOT: Final = "a-root-token-of-this-test"

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from .processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 PAGES: Final = Path(__file__).parents[2] / "docs" / "runbooks"
 _BLOCK: Final = re.compile(r"(?:^ {4,}.+\n)+", re.MULTILINE)

@@ -13,9 +13,11 @@ import aiohttp
 from prometheus_client.parser import text_string_to_metric_families
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster, Site
 
 from .netns import Network
-from .processes import ProcessCluster, Site, http
+from .ports import free_ports
+from .processes import http
 
 FIRST: Final = ("n1", "n2", "n3")
 FAR: Final = "n4"
@@ -92,7 +94,7 @@ async def two_sites(
             stack.enter_context(network.entered())
             sites = {n: Site(host, folder, network.prefix(n)) for n, host in network.hosts.items()}
             settings = ("--insecure", *settings)
-        cluster = ProcessCluster(folder, 4, settings, sites)
+        cluster = ProcessCluster(folder, 4, settings, sites, ports=free_ports(8))
         cluster.initial_members = list(FIRST)
         stack.callback(cluster.stop)
         cluster.start(*FIRST)

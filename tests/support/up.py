@@ -1,4 +1,4 @@
-"""A cluster that `cute up` runs: real node processes on free ports."""
+"""The command `cute up` as a child process, for the tests of that command."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from cute_logger.testing.cluster import NO_SYSTEM_CAS
 from support.command import start_cute
 from support.ports import is_free
-from support.processes import TRUSTS_NOBODY
 
 READY_S = 60
 
@@ -53,7 +53,7 @@ async def running_up(data: Path, *, nodes: int = 3, **variables: str) -> AsyncIt
     base = free_port_range(nodes)
     ports = ("--http-port", str(base), "--raft-port", str(base + nodes))
     process = await start_cute(
-        "up", "--nodes", str(nodes), "--data", str(data), *ports, **TRUSTS_NOBODY | variables
+        "up", "--nodes", str(nodes), "--data", str(data), *ports, **NO_SYSTEM_CAS | variables
     )
     assert process.stdout is not None
     lines: list[str] = []

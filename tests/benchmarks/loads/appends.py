@@ -8,10 +8,10 @@ import signal
 import time
 
 from benchmarks.tools.calls import paced, probe
-from benchmarks.tools.process_cluster import process_cluster
 from benchmarks.tools.systems import cute_cluster
 from benchmarks.tools.trial import Trial
 from cute_logger import AsyncClient, Client
+from cute_logger.testing.cluster import ProcessCluster
 from support.runbooks import Runbook
 
 
@@ -46,7 +46,7 @@ async def restarts(trial: Trial, rounds: int = 5, rate: float = 200.0, quiet_s: 
     Appends of 1 KB go on at a fixed rate, and none may fail.
     """
     async with (
-        process_cluster(trial.folder) as cluster,
+        ProcessCluster.running(trial.folder) as cluster,
         AsyncClient(cluster.urls) as log,
         paced(trial, {"appends": (await probe(log), rate)}, quiet_s),
     ):

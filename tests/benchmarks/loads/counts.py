@@ -27,11 +27,10 @@ import aiohttp
 import pytest
 from aiokafka import AIOKafkaProducer
 
-from benchmarks.tools.process_cluster import process_cluster
 from benchmarks.tools.report import scratch
 from benchmarks.tools.trial import Trial
 from cute_logger.client import AsyncClient
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.tracing import attach, detach
 
 OURS: Final = ("cute_logger/", "pysyncobj/")
@@ -78,7 +77,7 @@ async def _cluster(folder: Path, path: str, *, is_secure: bool) -> AsyncIterator
         patch.setenv("COUNTED", str(folder))
         patch.setenv("PYTHONPATH", path)
         token = TOKEN if is_secure else None
-        async with process_cluster(folder, speaks_tls=is_secure, root_token=token) as cluster:
+        async with ProcessCluster.running(folder, tls=is_secure, root_token=token) as cluster:
             for name, value in cluster.variables.items():
                 patch.setenv(name, value)
             yield cluster

@@ -7,11 +7,11 @@ import time
 from itertools import cycle
 
 from benchmarks.tools.calls import latencies
-from benchmarks.tools.process_cluster import process_cluster
 from benchmarks.tools.processes import MIB
 from benchmarks.tools.trial import Trial
+from cute_logger.testing.cluster import ProcessCluster
 from support.floods import FLOODS, RAFT_FLOODS, RAFT_TLS_FLOODS, flooded, prepare
-from support.processes import ProcessCluster, http
+from support.processes import http
 
 KINDS = [*FLOODS, *RAFT_FLOODS, *RAFT_TLS_FLOODS]
 
@@ -29,7 +29,7 @@ async def floods(trial: Trial, seconds: float = 10.0, only: str = "") -> None:
     for speaks_tls in (False, True):
         if chosen := [kind for kind in kinds if (kind in RAFT_TLS_FLOODS) == speaks_tls]:
             folder = trial.folder / ("tls" if speaks_tls else "plain")
-            async with process_cluster(folder, "--insecure", speaks_tls=speaks_tls) as cluster:
+            async with ProcessCluster.running(folder, "--insecure", tls=speaks_tls) as cluster:
                 await prepare(cluster.url(await cluster.leader()), cluster.trust)
                 for kind in chosen:
                     await _measure(trial, cluster, kind, seconds)

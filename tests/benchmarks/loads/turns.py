@@ -21,6 +21,7 @@ from benchmarks.tools.trial import Trial
 from cute_logger.node.cli.bench.case import Case, Kind
 from cute_logger.node.cli.bench.runner import WORKER
 from cute_logger.node.cli.bench.target import CuteTarget, Target
+from cute_logger.testing.cluster import ProcessCluster
 from support.disks import Disk, why_not
 
 SINGLE = Case(Kind.ONE_IN_FLIGHT, 1000, seconds=1.2, warm_up_s=0.3)
@@ -58,14 +59,10 @@ async def tls(trial: Trial, rounds: int = 15) -> None:
 
     CPU is that of all nodes and the client, for a record.
     """
-    from benchmarks.tools.process_cluster import (
-        process_cluster,  # needs pytest, which `small` lacks
-    )
-
     running = {}
     async with AsyncExitStack() as stack:
         for name in ("TLS", "plain"):
-            started = process_cluster(trial.folder / name, speaks_tls=name == "TLS")
+            started = ProcessCluster.running(trial.folder / name, tls=name == "TLS")
             cluster = await stack.enter_async_context(started)
             os.environ |= cluster.variables  # the CA, for the load's processes
             pids = [process.pid for process in cluster.processes.values()]

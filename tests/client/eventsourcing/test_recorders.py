@@ -28,10 +28,10 @@ from eventsourcing.sqlite import SQLiteTrackingRecorder
 from eventsourcing.system import ProcessApplication, SingleThreadedRunner, System
 from eventsourcing.utils import Environment
 
-from benchmarks.tools.process_cluster import process_cluster
 from cute_logger import Client, ClusterUnreachable
 from cute_logger.client.eventsourcing import CuteApplicationRecorder, Factory
 from cute_logger.testing import CuteCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.extent import extent
 from support.ports import free_ports
 
@@ -239,7 +239,7 @@ def test_library_error_has_the_client_error_as_its_cause() -> None:
 
 async def test_token_permissions_apply_over_tls(tmp_path: Path) -> None:
     root = "a-root-token-for-this-test-only-0123456789"
-    async with process_cluster(tmp_path, speaks_tls=True, root_token=root) as nodes:
+    async with ProcessCluster.running(tmp_path, tls=True, root_token=root) as nodes:
         variables = nodes.variables | {
             "PERSISTENCE_MODULE": "cute_logger.client.eventsourcing",
             "CUTE_SERVER": ",".join(url.removeprefix("https://") for url in nodes.urls),

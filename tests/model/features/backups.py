@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 
 from ..compare import compare_all
 from ..model import Content, Partition

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator
 import pytest
 
 from cute_logger.client import Client
-from support.processes import ProcessCluster
+from cute_logger.testing.cluster import ProcessCluster
 from support.scripted_node import ScriptedNode
 
 

@@ -5,15 +5,14 @@ from __future__ import annotations
 import asyncio
 import base64
 import json
-import os
 import random
 import signal
 from functools import partial
 from pathlib import Path
 
 from cute_logger.client import AsyncClient
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute, cute_here, start_cute
-from support.up import running_up
 
 
 async def test_arbitrary_bytes_round_trip(url: str) -> None:
@@ -135,14 +134,15 @@ async def test_info_says_which_partition_it_shows_and_sums_all(url: str) -> None
 
 
 async def test_leader_kill_during_produce_loses_and_duplicates_no_lines(tmp_path: Path) -> None:
-    async with running_up(tmp_path) as up, AsyncClient(up.urls) as log:
+    async with ProcessCluster.running(tmp_path) as nodes, AsyncClient(nodes.urls) as log:
+        leader = await nodes.leader()
         await log.create_stream("s")
         async with log.producer("s", batch_bytes=2000, linger_ms=1) as producer:
             futures = []
             for i in range(30_000):
                 if i == 10_000:
                     await futures[5_000]
-                    os.kill(up.node(up.ready["leader"])["pid"], signal.SIGKILL)
+                    nodes.kill(leader)
                 futures.append(await producer.send(b"%d" % i))
         assert [future.result() for future in futures] == list(range(30_000))
         values = [r.value async for r in log.read_iter("s", consistency="linearizable")]

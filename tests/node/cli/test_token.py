@@ -5,16 +5,14 @@ import re
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.command import cute_here
-from support.up import running_up
 
 
 async def test_tokens_are_made_shown_once_and_revoked(tmp_path: Path) -> None:
     root = tmp_path / "root"
-    root.touch(mode=0o600)
-    root.write_text("the-root-token\n")
-    async with running_up(tmp_path / "data", nodes=1, CUTE_ROOT_TOKEN_FILE=str(root)) as up:
-        servers = ("--server", up.server)
+    async with ProcessCluster.running(tmp_path, count=1, root_token="the-root-token") as node:
+        servers = ("--server", *node.urls)
         as_root = (*servers, "--token-file", str(root))
         wanted = ("--role", "write", "--streams", "ord*, x", "--groups", "", "--expires", "1d")
         made = await cute_here("token", "create", "app", *wanted, "--bytes-per-s", "1MiB", *as_root)

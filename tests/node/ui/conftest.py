@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import chromium, missing
-from support.processes import ProcessCluster
 
 NETWORK = "Failed to load resource"
 """What Chromium says when a node does not answer, or refuses: the page says it, too."""

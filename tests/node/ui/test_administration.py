@@ -7,8 +7,9 @@ import re
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
-from support.processes import ProcessCluster, http
+from support.processes import http
 
 pytestmark = ONE_LOOP
 

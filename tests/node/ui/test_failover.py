@@ -9,10 +9,11 @@ import time
 
 import pytest
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.extent import beyond_sample
 from support.load import Load
-from support.processes import ProcessCluster, http
+from support.processes import http
 
 pytestmark = ONE_LOOP
 

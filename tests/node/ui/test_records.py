@@ -6,8 +6,8 @@ import asyncio
 import re
 
 from cute_logger.client import AsyncClient, Record
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
-from support.processes import ProcessCluster
 
 pytestmark = ONE_LOOP
 

@@ -9,8 +9,9 @@ from pathlib import Path
 import aiohttp
 import pytest_asyncio
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
-from support.processes import ProcessCluster, http
+from support.processes import http
 from support.replaced import ROOT, replaced
 
 pytestmark = ONE_LOOP

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
+from cute_logger.testing.cluster import ProcessCluster
 from support.browser import ONE_LOOP
 from support.every_kind import GROUPS, fill
-from support.processes import ProcessCluster
 
 pytestmark = ONE_LOOP
 

@@ -9,7 +9,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-from ..processes import ProcessCluster, Site
+from cute_logger.testing.cluster import ProcessCluster, Site
+
 from .http_facts import http_facts
 
 _OF_CODE = Path(__file__).with_name("code_facts.py")
