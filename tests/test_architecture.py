@@ -37,7 +37,7 @@ def test_every_path_on_a_page_exists(page: Path) -> None:
     assert named == known
 
 
-def test_the_map_has_every_folder_and_nothing_that_is_not_there() -> None:
+def test_architecture_map_lists_exactly_the_existing_folders() -> None:
     drawn, package = set(), ""
     for indent, names in re.findall(r"^ {4}( *)(\S+(?: \S+)*)", section("The map"), re.MULTILINE):
         package = package if indent else names
@@ -48,7 +48,7 @@ def test_the_map_has_every_folder_and_nothing_that_is_not_there() -> None:
     assert not missing
 
 
-def test_each_question_of_a_maintainer_has_one_answer() -> None:
+def test_each_where_do_i_change_row_names_one_file() -> None:
     _, _, *rows = re.findall(r"^\|.*\|$", section("Where do I change …?"), re.MULTILINE)
     assert len(rows) >= 20
     for row in rows:
@@ -56,6 +56,6 @@ def test_each_question_of_a_maintainer_has_one_answer() -> None:
 
 
 @pytest.mark.parametrize("page", REFERENCE, ids=lambda page: str(page.relative_to(ROOT)))
-def test_the_reference_is_what_the_code_says(page: Path) -> None:
+def test_generated_reference_is_current(page: Path) -> None:
     """A setting, metric, error or command is described where it is made, and nowhere else."""
     assert page.read_text() == REFERENCE[page](), "run `make docs` and commit what it changes"

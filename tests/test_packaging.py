@@ -39,7 +39,7 @@ def test_every_folder_of_code_is_listed_for_the_wheel() -> None:
             assert f'"{name}",' in listed, name
 
 
-def test_the_clients_names_come_from_the_package_itself_once_they_are_wanted() -> None:
+def test_client_names_are_lazily_exported_from_the_package() -> None:
     script = "import cute_logger, sys; print('cute_logger.client' in sys.modules)"
     told = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True)
     assert told.stdout == b"False\n"
@@ -49,7 +49,7 @@ def test_the_clients_names_come_from_the_package_itself_once_they_are_wanted() -
         cute_logger.Cleint  # type: ignore[attr-defined]  # noqa: B018
 
 
-def test_the_version_is_no_released_one() -> None:
+def test_version_is_not_a_released_one() -> None:
     assert PROJECT["version"] not in {fact.version for fact in released()}, "raise it"
 
 
@@ -65,7 +65,7 @@ NEEDED = names_of(PROJECT["dependencies"])
 OF_NODES = NEEDED - names_of(OF_CLIENTS.split())
 
 
-def test_the_client_does_without_what_nodes_need() -> None:
+def test_client_needs_no_server_dependencies() -> None:
     script = (
         f"import sys; sys.modules.update(dict.fromkeys({sorted(OF_NODES)}))\n"
         "from cute_logger import Client\n"
@@ -81,7 +81,7 @@ def test_the_client_does_without_what_nodes_need() -> None:
     )
 
 
-def test_a_client_is_made_without_what_takes_long_to_import() -> None:
+def test_creating_a_client_imports_no_slow_modules() -> None:
     """aiohttp takes as long as all the rest, crc32c a fifth of it."""
     script = (
         "from cute_logger import Client; Client('localhost:1').close()\n"

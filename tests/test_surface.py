@@ -13,7 +13,7 @@ from support.surface.released import breaks, corrected
 CORRECTED = "tests/surface/corrected.txt"
 
 
-def test_what_was_released_is_there_unless_its_correction_has_a_reason(tmp_path: Path) -> None:
+def test_released_names_remain_unless_a_correction_is_justified(tmp_path: Path) -> None:
     found = dict(breaks(facts_of(tmp_path)))
     missing = [f"{line}  # {why}" for line, why in found.items() if line not in corrected()]
     if missing:
@@ -27,7 +27,7 @@ def test_shells_complete_the_names_of_the_client() -> None:
     assert {"AsyncClient", "Client", "Record"} <= {*dir(client)}
 
 
-def test_answers_are_made_with_the_fields_of_any_release() -> None:
+def test_responses_can_be_constructed_with_the_fields_of_any_release() -> None:
     node = NodeInfo("n1", None, None, "voter", "leader", None, True, None)
     first = ClusterInfo("c", "n1", "n1", 1, 7, 7, [node])
     second = ClusterInfo("c", "n1", "n1", 1, 7, 7, 5, [node], {"n2": "away"})

@@ -97,7 +97,7 @@ def test_copied_error_keeps_its_type_message_and_attributes(copied: Callable[[An
         assert told == told_again
 
 
-def test_copied_error_keeps_what_it_was_raised_with() -> None:
+def test_pickled_error_keeps_its_notes() -> None:
     failure = ClusterUnreachable("nobody")
     failure.add_note("while it rained")
     assert pickle.loads(pickle.dumps(failure)).__notes__ == ["while it rained"]

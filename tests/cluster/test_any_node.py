@@ -31,7 +31,9 @@ async def test_write_to_each_node_read_from_each_node(shared_cluster: ProcessClu
             assert int(headers["Cute-Index"]) >= last
 
 
-async def test_a_follower_refuses_only_what_is_nowhere(shared_cluster: ProcessCluster) -> None:
+async def test_follower_refuses_only_what_does_not_exist_on_the_leader(
+    shared_cluster: ProcessCluster,
+) -> None:
     leader = await shared_cluster.leader()
     followers = [name for name in shared_cluster.http if name != leader]
     for number in range(20):

@@ -74,7 +74,7 @@ async def lose_all_and_restore(cluster: ProcessCluster, place: Path) -> None:
     await cluster.leader()
 
 
-async def test_a_new_cluster_serves_what_all_machines_have_lost(
+async def test_backup_restores_a_cluster_after_all_machines_are_lost(
     cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     await cluster.leader()

@@ -39,7 +39,7 @@ async def unready(cluster: ProcessCluster, name: str, *missing: str) -> Any:
             await asyncio.sleep(0.05)
 
 
-async def test_who_is_missing_is_said_and_can_be_called_lost(waiting: ProcessCluster) -> None:
+async def test_missing_node_is_reported_and_can_be_declared_lost(waiting: ProcessCluster) -> None:
     body = await unready(waiting, "n1", "n3")
     assert (body["code"], body["reason"]) == ("not_ready", "founding")
     assert "n3 (cannot be reached)" in body["detail"]

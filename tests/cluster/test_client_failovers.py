@@ -13,7 +13,7 @@ from support.extent import extent
 
 
 @pytest.mark.parametrize("client", ["AsyncClient", "Client"])
-async def test_nothing_is_lost_or_doubled_and_order_is_kept(
+async def test_client_failovers_lose_duplicate_and_reorder_nothing(
     cute_cluster: CuteCluster, client: str
 ) -> None:
     kills = extent(1, 3) * ["kill-leader"]

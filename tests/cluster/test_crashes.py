@@ -67,7 +67,7 @@ async def test_killing_all_at_once_under_load(cluster: ProcessCluster) -> None:
     assert first - restarted < 15
 
 
-async def test_a_new_cluster_of_one_nodes_data_has_all_that_was_acknowledged(
+async def test_forced_recovery_from_one_node_keeps_all_acknowledged_records(
     cluster: ProcessCluster,
 ) -> None:
     """A majority is lost for ever, and the command that begins anew is itself killed once."""

@@ -39,7 +39,7 @@ async def finds(cluster: ProcessCluster, code: int, first: str | None) -> dict[s
         pytest.fail(f"not {first} but {said}")
 
 
-async def test_what_is_broken_in_a_real_cluster(tmp_path: Path) -> None:
+async def test_doctor_diagnoses_faults_in_a_real_cluster(tmp_path: Path) -> None:
     """test_troubles.py has more of them."""
     cluster = ProcessCluster(tmp_path)
     plain = cluster.sites["n3"]
@@ -135,7 +135,9 @@ def survey(**changes: Any) -> Survey:
         ({"open_files": 60_000}, "files_used"),
     ],
 )
-def test_what_takes_hours_or_other_hardware(changes: dict[str, Any], code: str) -> None:
+def test_doctor_diagnoses_slow_or_hardware_faults_from_a_survey(
+    changes: dict[str, Any], code: str
+) -> None:
     found = diagnose(survey(**changes))
     assert [finding.code for finding in found] == [code]
     assert "n2" in found[0].reason
@@ -146,7 +148,7 @@ def test_what_takes_hours_or_other_hardware(changes: dict[str, Any], code: str) 
     ("newest_backup_days", "oldest_record_days", "code"),
     [(None, 0.9, None), (None, 2, "no_backup"), (7, 99, None), (9, 99, "backup_old")],
 )
-def test_records_that_no_backup_has(
+def test_doctor_reports_records_not_covered_by_a_backup(
     newest_backup_days: float | None, oldest_record_days: float, code: str | None
 ) -> None:
     def at(days: float | None) -> int | None:
@@ -161,7 +163,7 @@ def test_records_that_no_backup_has(
     assert [each.code for each in diagnose(Survey(views, {}))] == ([code] if code else [])
 
 
-def test_nodes_that_do_not_hear_each_other_and_one_that_clients_cannot_reach() -> None:
+def test_doctor_reports_partitioned_and_client_unreachable_nodes() -> None:
     broken = survey()
     views = dict(broken.views)
     view = views["http://n2"]
@@ -173,7 +175,7 @@ def test_nodes_that_do_not_hear_each_other_and_one_that_clients_cannot_reach() -
     assert [each.code for each in found] == ["clients_cut_off"]
 
 
-def test_a_certificate_that_is_refused_leads_to_its_page() -> None:
+def test_refused_certificate_finding_links_to_its_runbook() -> None:
     view = survey().views["http://n1"]
     nodes = [replace(each, connected=each.id != "n2") for each in view.nodes]
     refused = {"http://n2": "certificate verification failed: certificate has expired"}
@@ -183,14 +185,14 @@ def test_a_certificate_that_is_refused_leads_to_its_page() -> None:
     assert diagnose(Survey({}, refused))[0].runbook == "certificates"
 
 
-def test_who_does_not_answer_is_missing_before_the_others_notice() -> None:
+def test_unresponsive_node_is_reported_before_its_peers_notice() -> None:
     view = replace(survey().views["http://n1"], leader=None, waits_for={"n3": "is silent"})
     (found,) = diagnose(Survey({"http://n1": view}, {"http://n2": "timed out"}))
     assert found.code == "no_leader"
     assert "n2 (http://n2) does not respond; n3 (http://n3) is silent" in found.reason
 
 
-async def test_nodes_behind_a_proxy_for_tls_are_not_asked_in_the_clear(monkeypatch) -> None:
+async def test_nodes_behind_a_tls_proxy_are_not_queried_in_plaintext(monkeypatch) -> None:
     (view, *_), asked = survey().views.values(), []
 
     async def ask(url: str) -> ClusterInfo:
@@ -219,12 +221,12 @@ def test_a_learner_may_be_far_away_but_not_far_behind() -> None:
     assert codes(near, replace(far, behind_ms=90_000, behind_bytes=1 << 20)) == ["behind"]
 
 
-def test_a_silent_learner_takes_nothing_from_the_majority() -> None:
+def test_silent_learner_does_not_affect_the_majority() -> None:
     (found,) = diagnose(survey(role="learner", connected=False, last_seen_ms=None))
     assert found.reason == "n2 is unreachable; it has no vote"
 
 
-def test_a_learner_that_is_left_alone_leads_to_the_take_over() -> None:
+def test_lone_learner_finding_suggests_site_failover() -> None:
     view = replace(survey(role="learner").views["http://n1"], node="n2", leader=None)
     views = {"http://n2": view}
     assert [each.runbook for each in diagnose(Survey(views, {}))] == ["no-leader", "site-lost"]

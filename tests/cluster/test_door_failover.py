@@ -23,7 +23,7 @@ async def through_the_door(url: str, count: int) -> None:
             await asyncio.sleep(0.05)
 
 
-async def test_a_leader_killed_with_appends_under_way_doubles_and_loses_none(
+async def test_leader_kill_with_appends_in_flight_loses_and_duplicates_none(
     cluster: ProcessCluster,
 ) -> None:
     first = await cluster.leader()

@@ -16,7 +16,7 @@ from support.kafka import kafka
 
 
 @pytest.mark.parametrize(("name", "facts"), [("level-1", busy.facts), ("level-5", level_5.facts)])
-async def test_it_holds_what_it_held(
+async def test_earlier_data_folder_keeps_all_its_data(
     tmp_path: Path, name: str, facts: Callable[[AsyncClient], Awaitable[object]]
 ) -> None:
     node = ProcessCluster(tmp_path, 1)

@@ -27,7 +27,7 @@ def log(build: Path, tmp_path: Path) -> Iterator[Client]:
 
 
 @pytest.mark.parametrize("build", [LEVEL_1, LEVEL_5, LEVEL_6], ids=["0.1.0", "0.2.0", "0.3.0"])
-def test_the_answers_of_a_released_node_are_understood(log: Client, build: Path) -> None:
+def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) -> None:
     assert [node.id for node in log.cluster().nodes] == ["n1"]
     assert log.create_stream("s").name == "s"
     assert log.produce("s", b"a", key="k").first_offset == 0

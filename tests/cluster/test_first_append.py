@@ -67,7 +67,9 @@ async def test_both_clients_create_only_where_asked(cute_cluster: CuteCluster) -
 
 
 @pytest.mark.parametrize("options", [(), ("--if-offset", "0")])
-async def test_the_shell_creates(cute_cluster: CuteCluster, options: tuple[str, ...]) -> None:
+async def test_cli_append_creates_the_stream(
+    cute_cluster: CuteCluster, options: tuple[str, ...]
+) -> None:
     command = ("produce", "orders", "--create", "--server", cute_cluster.urls[0], *options)
     finished = await cute_here(*command, stdin=b"a\nb\n")
     assert finished.stdout == b"count=2 first_offset=0 last_offset=1\n"

@@ -102,7 +102,7 @@ async def _make_stream(nodes: Nodes) -> None:
     ],
     indirect=["nodes"],
 )
-async def test_nodes_find_each_other_under_a_flood(nodes: Nodes, kind: str) -> None:
+async def test_nodes_reconnect_under_a_flood(nodes: Nodes, kind: str) -> None:
     """One comes back, and the leader needs its acknowledgement."""
     cluster = nodes.cluster
     leader = await cluster.leader()

@@ -27,7 +27,7 @@ async def until_another_leads(cluster: ProcessCluster, frozen: str, asked: str) 
             await asyncio.sleep(0.01)
 
 
-async def test_the_client_goes_on_at_the_next_leader(
+async def test_client_fails_over_from_a_frozen_leader(
     cluster: ProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(caller, "ATTEMPT_S", WAITS_S)
@@ -45,7 +45,7 @@ async def test_the_client_goes_on_at_the_next_leader(
     assert sorted(kept) == sorted([b"before", *values])
 
 
-async def test_a_follower_does_not_wait_for_it(cluster: ProcessCluster) -> None:
+async def test_follower_does_not_wait_for_a_frozen_leader(cluster: ProcessCluster) -> None:
     frozen = await cluster.leader()
     other = next(name for name in cluster.http if name != frozen)
     stream = f"{cluster.url(other)}/v1/streams/s"

@@ -6,7 +6,7 @@ from benchmarks.kafka.clients import MUST_BE_0, available, survive
 from cute_logger.testing import CuteCluster
 
 
-def test_nothing_is_lost_or_doubled(cute_cluster: CuteCluster) -> None:
+def test_kafka_clients_lose_and_duplicate_nothing_on_failover(cute_cluster: CuteCluster) -> None:
     works = survive(cute_cluster, available(), kills=1, every_s=0)
     log = cute_cluster.client()
     for name, work in works.items():

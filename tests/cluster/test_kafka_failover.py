@@ -40,7 +40,7 @@ def copies(cluster: CuteCluster) -> list[bytes | None]:
     return [each.value for each in cluster.client().read("copies", consistency="linearizable")]
 
 
-def test_confluent_kafka(cute_cluster: CuteCluster) -> None:
+def test_confluent_kafka_survives_failover(cute_cluster: CuteCluster) -> None:
     at, assigned = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}, []
     consumer = confluent_kafka.Consumer(
         at | {"group.id": "g", "auto.offset.reset": "earliest", "enable.auto.commit": False}
@@ -63,7 +63,7 @@ def test_confluent_kafka(cute_cluster: CuteCluster) -> None:
     assert (copies(cute_cluster), len(assigned)) == ([b"first", b"second"], 1)
 
 
-def test_a_large_transaction(cute_cluster: CuteCluster) -> None:
+def test_large_transaction_survives_failover(cute_cluster: CuteCluster) -> None:
     """The leader dies when the side stream has begun, and again right behind the commit."""
     at = {"bootstrap.servers": nodes_of(cute_cluster), "log_level": 0}
     producer = confluent_kafka.Producer(at | {"transactional.id": "till"})
@@ -83,7 +83,7 @@ def test_a_large_transaction(cute_cluster: CuteCluster) -> None:
     assert [each.value for each in found] == values
 
 
-async def test_aiokafka(cute_cluster: CuteCluster) -> None:
+async def test_aiokafka_survives_failover(cute_cluster: CuteCluster) -> None:
     at = {"bootstrap_servers": await asyncio.to_thread(nodes_of, cute_cluster)}
     options = {"auto_offset_reset": "earliest", "enable_auto_commit": False}
     consumer = aiokafka.AIOKafkaConsumer(

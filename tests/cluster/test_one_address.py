@@ -44,7 +44,7 @@ async def append(log: AsyncClient) -> AsyncGenerator[bytes, None]:
         yield b"%d" % (await log.produce("others", b"x")).first_offset
 
 
-async def test_whoever_knew_one_node_goes_on_at_the_others(cluster: ProcessCluster) -> None:
+async def test_client_with_one_address_fails_over_to_other_nodes(cluster: ProcessCluster) -> None:
     """Whatever it does, also if it only follows."""
     leader = await cluster.leader()
     given, other = (name for name in cluster.http if name != leader)

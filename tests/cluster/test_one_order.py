@@ -62,7 +62,9 @@ async def test_all_nodes_and_a_consumer_have_the_same_order_across_a_failover(
 
 
 @pytest.mark.parametrize("name", ["level-1", "level-5"])
-async def test_a_released_builds_records_are_in_the_order(tmp_path: Path, name: str) -> None:
+async def test_records_of_a_released_build_are_in_the_global_order(
+    tmp_path: Path, name: str
+) -> None:
     node = ProcessCluster(tmp_path, 1)
     copied(name, tmp_path).rename(node.data_of("n1"))
     node.start()

@@ -10,7 +10,9 @@ from support.ports import free_ports
 from support.runbooks import Runbook
 
 
-async def test_a_drill_and_a_wrong_deletion(cluster: ProcessCluster, tmp_path: Path) -> None:
+async def test_restore_drill_and_recovery_of_a_deleted_stream(
+    cluster: ProcessCluster, tmp_path: Path
+) -> None:
     await cluster.leader()
     http, raft = free_ports(2)
     here = {

@@ -107,7 +107,7 @@ async def refusal_of_kafka_batch(cluster: MixedCluster, leader: str, stream: str
     ("build", "level", "version"),
     [(LEVEL_1, FIRST_LEVEL, "0.1.0"), beyond_sample(LEVEL_5, 5, "0.2.0"), (LEVEL_6, 6, "0.3.0")],
 )
-async def test_upgraded_node_by_node_and_back_and_again(
+async def test_rolling_upgrade_rollback_and_second_upgrade(
     make: Callable[..., MixedCluster], build: Path, level: int, version: str
 ) -> None:
     cluster = make("n1", "n2", "n3", build=build)
@@ -154,7 +154,7 @@ async def claim(client: AsyncClient, name: str) -> None:
         assert [each.key async for page in pages for each in page.records] == [name.encode()] * 2
 
 
-async def test_texts_like_numbers_are_texts_to_either_build(
+async def test_number_like_text_stays_text_on_both_builds(
     make: Callable[..., MixedCluster],
 ) -> None:
     """The earlier one takes no type of a term."""

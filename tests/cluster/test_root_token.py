@@ -14,7 +14,7 @@ from support.replicas import until
 from support.runbooks import Runbook
 
 
-async def test_a_leaked_root_token(tmp_path: Path) -> None:
+async def test_leaked_root_token_is_replaced_without_failed_appends(tmp_path: Path) -> None:
     file = tmp_path / "root-token"
     file.write_text("leaked")  # no line end, as some programs save it
     cluster = ProcessCluster(tmp_path, settings=("--root-token-file", str(file)))

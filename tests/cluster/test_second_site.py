@@ -22,9 +22,7 @@ from support.two_sites import FAR, FIRST, TwoSites, eventually, two_sites
 
 
 @pytest.mark.parametrize("round_trip_s", extent([None], [None, 0.08]))
-async def test_the_first_site_burns_down_and_comes_back(
-    tmp_path: Path, round_trip_s: float | None
-) -> None:
+async def test_site_failover_and_failback(tmp_path: Path, round_trip_s: float | None) -> None:
     """On loopback, and in namespaces; `make second-site` is the long form, which judges times."""
     if round_trip_s is not None and (reason := netns.why_not()):
         pytest.skip(reason)

@@ -17,7 +17,7 @@ async def nodes_by(cluster: ProcessCluster, name: str) -> dict[str, Any]:
     return {node["id"]: node for node in body["nodes"]}
 
 
-async def test_any_node_says_how_each_is_and_that_a_frozen_one_is_not_there(
+async def test_any_node_reports_all_nodes_and_a_frozen_one_as_absent(
     cluster: ProcessCluster,
 ) -> None:
     leader = await cluster.leader()

@@ -13,7 +13,7 @@ from support.command import cute
 from support.ports import free_ports
 
 
-async def test_a_bundle_has_what_helps_and_neither_records_nor_secrets(
+async def test_support_bundle_has_diagnostics_but_no_records_or_secrets(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     await shared_cluster.leader()
@@ -39,7 +39,7 @@ async def test_a_bundle_has_what_helps_and_neither_records_nor_secrets(
         assert hidden not in everything
 
 
-async def test_a_node_says_beforehand_whether_it_would_start(
+async def test_node_check_reports_whether_it_would_start(
     shared_cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     await shared_cluster.leader()
@@ -62,7 +62,7 @@ async def test_a_node_says_beforehand_whether_it_would_start(
     assert not (tmp_path / "n4").exists()
 
 
-async def test_a_node_says_beforehand_that_its_clock_is_off(tmp_path: Path) -> None:
+async def test_node_check_reports_clock_skew(tmp_path: Path) -> None:
     clock = Clock(tmp_path / "clock")
     clock.jump(60_000)
     cluster = ProcessCluster(tmp_path, 1, sites={"n1": Site("127.0.0.2", tmp_path, clock.prefix)})

@@ -77,7 +77,7 @@ class Load:
         await until(lambda: len(self.acknowledged) >= wanted, "appends to go on")
 
 
-async def test_nothing_is_in_the_clear_and_new_certificates_disturb_nobody(
+async def test_all_traffic_is_encrypted_and_renewal_interrupts_nothing(
     network: Network, cluster: ProcessCluster, tmp_path: Path
 ) -> None:
     folder = tmp_path / "certs"

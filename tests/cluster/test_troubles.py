@@ -84,7 +84,7 @@ async def scraped(ward: Ward, metric: str, wanted: Callable[[float], bool]) -> S
             await asyncio.sleep(0.1)
 
 
-async def test_a_certificate_ends(ward: Ward) -> None:
+async def test_expiring_certificate_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     certified(ward.folder / "certs", "n3", days=9)
     await finds(ward, 1, "certificate")
@@ -96,7 +96,7 @@ async def test_a_certificate_ends(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteCertificateEnds"}, before, after, hours=2)
 
 
-async def test_a_clock_is_off(ward: Ward) -> None:
+async def test_clock_skew_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     ward.clock.jump(60_000)
     await finds(ward, 1, "clock_off")
@@ -107,7 +107,7 @@ async def test_a_clock_is_off(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteClock"}, before, after)
 
 
-async def test_disks_fill(ward: Ward) -> None:
+async def test_filling_disks_are_diagnosed(ward: Ward) -> None:
     async with ward.client() as client:
         await client.create_stream("orders")
         await client.produce("orders", ["a", "b", "c"])
@@ -125,7 +125,7 @@ async def test_disks_fill(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteAppendsRefused"}, before, after)
 
 
-async def test_a_disk_is_slow_and_then_it_fails(ward: Ward) -> None:
+async def test_slow_then_failing_disk_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     slow = Injection(ward.processes["n3"].pid, SYNCS, "delay_exit=150000", ward.folder / "strace")
     async with ward.client() as client, asyncio.TaskGroup() as group:
@@ -161,7 +161,7 @@ async def test_a_disk_is_slow_and_then_it_fails(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteNodeDown", "CuteOneStopFromSilence"}, after, down)
 
 
-async def test_a_group_falls_behind(ward: Ward) -> None:
+async def test_lagging_group_is_diagnosed(ward: Ward) -> None:
     async with ward.client() as client:
         await client.create_stream("clicks")
 
@@ -192,7 +192,7 @@ async def test_a_trim_removes_unfinished_jobs(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteJobsRemoved"}, before, after)
 
 
-async def test_a_limit_is_near(ward: Ward) -> None:
+async def test_approaching_limit_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     async with ward.client() as client:
         await client.create_stream("few", {"dedupe.max.entries": 10})
@@ -213,7 +213,7 @@ async def test_a_limit_is_near(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteLimitNear"}, before, after)
 
 
-async def test_leaders_freeze_again_and_again(ward: Ward) -> None:
+async def test_repeated_leader_freezes_are_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     frozen = await ward.leader()
     ward.signal(signal.SIGSTOP, frozen)
@@ -228,7 +228,7 @@ async def test_leaders_freeze_again_and_again(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteElections"}, before, after, goes_on="cute_term")
 
 
-async def test_nobody_takes_backups_or_any_more(ward: Ward) -> None:
+async def test_missing_or_stopped_backups_are_diagnosed(ward: Ward) -> None:
     async with ward.client() as client:
         await client.create_stream("unsaved")
         await client.produce("unsaved", "a")
@@ -240,7 +240,7 @@ async def test_nobody_takes_backups_or_any_more(ward: Ward) -> None:
     check_raised(ward.folder, {"CuteBackupOld"}, now, now, hours=49)
 
 
-async def test_no_node_has_a_good_copy(ward: Ward) -> None:
+async def test_damage_on_every_replica_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     async with ward.client() as client:
         await client.create_stream("torn")
@@ -275,7 +275,7 @@ def damage(data: Path, text: bytes) -> bool:
     return False
 
 
-async def test_a_majority_is_gone_for_ever(ward: Ward) -> None:
+async def test_permanent_majority_loss_is_diagnosed(ward: Ward) -> None:
     before = await scrape(ward)
     backups = {"/mnt/backups": f"{ward.folder}/backups"}
     await Runbook("backups", ward, backups).do()

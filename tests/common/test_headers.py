@@ -23,7 +23,7 @@ def as_read(value: str | bytes | None) -> str | bytes | None:
 
 
 @given(st.lists(st.tuples(NAMES, VALUES), max_size=4))
-def test_all_pairs_come_back(pairs: list[tuple[str, str | bytes | None]]) -> None:
+def test_header_pairs_round_trip(pairs: list[tuple[str, str | bytes | None]]) -> None:
     stored = to_stored(mapping_of(pairs))
     assert all(isinstance(text, str) for text in stored.values())
     assert pairs_of(from_stored(stored)) == [(name, as_read(value)) for name, value in pairs]
@@ -39,14 +39,14 @@ def test_all_pairs_come_back(pairs: list[tuple[str, str | bytes | None]]) -> Non
         {"hop": "b", HEADER_LIST: '[["hop","b"]]'},
     ],
 )
-def test_a_list_beside_other_headers_is_one_of_them(headers: dict[str, str]) -> None:
+def test_list_header_among_other_headers_is_an_ordinary_header(headers: dict[str, str]) -> None:
     assert from_stored(headers) == headers
 
 
 @pytest.mark.parametrize(
     "wrong", [{"a": "1"}, "ab", ["ab"], [("a",)], [("a", 1)], [(b"a", "1")], [("a", {"b64": 1})]]
 )
-def test_what_is_no_list_of_pairs_is_a_type_error(wrong: object) -> None:
+def test_invalid_header_list_is_a_type_error(wrong: object) -> None:
     with pytest.raises(TypeError):
         mapping_of(wrong)
 

@@ -55,13 +55,13 @@ def test_times_count_back_from_now(text, ago_ms) -> None:
     assert parse_moment(text) == pytest.approx(time.time() * 1000 - ago_ms, abs=60_000)
 
 
-def test_the_ends_of_a_stream_are_times() -> None:
+def test_start_and_end_keywords_parse_as_times() -> None:
     assert (parse_place("start"), parse_place("end")) == (0, END_MS)
     assert (parse_place("earliest"), parse_place("latest")) == (0, END_MS)
     assert parse_moment("-1000000d") == parse_moment("1960-01-01T00:00Z") == 0
 
 
-def test_times_without_a_zone_are_local_where_that_is_wanted(in_berlin) -> None:
+def test_time_without_a_zone_is_local_when_allowed(in_berlin) -> None:
     assert parse_moment("2026-01-31 13:00", Local.ALL) == NOON
     today = datetime.now().replace(hour=0, minute=0, second=0, microsecond=0)
     nine = parse_moment("9:00", Local.WORDS)
@@ -79,13 +79,13 @@ def test_times_without_a_zone_are_local_where_that_is_wanted(in_berlin) -> None:
 
 
 @pytest.mark.parametrize("text", ["2026-03-29 02:30", "2026-10-25 02:30"])
-def test_a_local_time_that_never_was_or_was_twice_is_refused(text, in_berlin) -> None:
+def test_nonexistent_or_ambiguous_local_time_is_refused(text, in_berlin) -> None:
     with pytest.raises(ValueError, match="clocks change"):
         parse_moment(text, Local.ALL)
 
 
 @pytest.mark.parametrize("text", ["10m", "10 minutes", "1h30m"])
-def test_a_duration_is_told_that_it_lacks_its_minus(text) -> None:
+def test_duration_without_a_minus_sign_gets_a_hint(text) -> None:
     with pytest.raises(ValueError, match=f"minus, as in -{text}"):
         parse_moment(text, Local.ALL)
 
@@ -94,7 +94,7 @@ NO_TIMES = ("", "soon", "01/31/2026", "1769860800.5", "-10", "-6M", "25:00", "17
 
 
 @pytest.mark.parametrize("text", NO_TIMES)
-def test_what_is_no_time_is_refused(text) -> None:
+def test_invalid_time_is_refused(text) -> None:
     with pytest.raises(ValueError, match=r"not a valid time|no unit|months|ms since"):
         parse_moment(text, Local.ALL)
 
@@ -110,14 +110,14 @@ def test_arguments_are_numbers_texts_and_datetimes_with_a_zone() -> None:
             moment_ms("timestamp", value)
 
 
-def test_moments_are_written_in_the_own_zone_and_read_back(in_berlin) -> None:
+def test_times_round_trip_in_the_local_zone(in_berlin) -> None:
     assert moment_text(NOON) == "2026-01-31 13:00:00+01:00"
     assert parse_moment(moment_text(NOON + 1)) == NOON
     assert datetime.fromisoformat(moment_text(NOON)) == datetime(2026, 1, 31, 12, tzinfo=UTC)
     assert moment_text(END_MS) == f"{END_MS} ms"
 
 
-def test_a_refusal_recommends_what_is_taken_without_a_zone_of_ones_own() -> None:
+def test_examples_in_the_time_error_parse_without_a_local_zone() -> None:
     with pytest.raises(ValueError, match="not a valid time: expected one such as") as refused:
         parse_moment("whenever")
     named = str(refused.value).partition("such as ")[2]

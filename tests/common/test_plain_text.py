@@ -36,7 +36,9 @@ def bytes_of(saved: bytes) -> list[bytes]:
         ),
     ],
 )
-def test_text_is_the_same_however_it_is_saved_and_cut(saved: bytes, forms: list[str]) -> None:
+def test_text_decodes_the_same_for_any_encoding_and_chunking(
+    saved: bytes, forms: list[str]
+) -> None:
     for chunks in [saved], bytes_of(saved):
         found: list[str] = []
         assert b"".join(plain(chunks, found)) == TEXT.encode()
@@ -44,7 +46,7 @@ def test_text_is_the_same_however_it_is_saved_and_cut(saved: bytes, forms: list[
 
 
 @pytest.mark.parametrize("saved", [b"", b"\x1f", b"\xff\xfd", b"\xef\xbb", b"\x00\xff", b"PK"])
-def test_other_bytes_stay(saved: bytes) -> None:
+def test_other_bytes_pass_through_unchanged(saved: bytes) -> None:
     assert b"".join(plain(bytes_of(saved))) == saved
 
 
@@ -59,12 +61,12 @@ def test_other_bytes_stay(saved: bytes) -> None:
     ],
     ids=["cut short", "other bytes", "more behind it", "half a character", "zstd"],
 )
-def test_what_is_damaged_or_no_text_is_named(saved: bytes, reason: str) -> None:
+def test_damaged_or_non_text_input_is_named_in_the_error(saved: bytes, reason: str) -> None:
     with pytest.raises(NoPlainText, match=reason):
         b"".join(plain([saved]))
 
 
-def test_a_piece_comes_as_soon_as_its_bytes_are_there() -> None:
+def test_chunk_is_yielded_as_soon_as_its_bytes_arrive() -> None:
     def growing() -> Iterator[bytes]:
         yield b"first\n"
         raise AssertionError("nobody waits for more")
@@ -81,7 +83,7 @@ def test_a_small_file_that_unpacks_to_much_takes_little_memory() -> None:
     assert peak < 8 * PIECE_BYTES
 
 
-def test_certificates_are_trusted_however_they_are_saved(tmp_path: Path) -> None:
+def test_certificates_load_from_any_file_encoding(tmp_path: Path) -> None:
     text = Authority.new().files["ca.pem"].decode()
     for encoding in "utf-8-sig", "utf-16":
         (tmp_path / "ca.pem").write_bytes(text.replace("\n", "\r\n").encode(encoding))

@@ -94,7 +94,7 @@ def test_durations_are_milliseconds(text, duration_ms) -> None:
         "1" * 60 + "!",
     ],
 )
-def test_what_is_no_size_is_refused_with_an_example(text) -> None:
+def test_invalid_size_is_refused_with_an_example(text) -> None:
     with pytest.raises(ValueError, match="64MiB"):
         parse_size(text)
 
@@ -102,7 +102,7 @@ def test_what_is_no_size_is_refused_with_an_example(text) -> None:
 @pytest.mark.parametrize(
     "text", ["", "ms", "1MiB", "1.5", "--1s", "1h30", "30m1h", "1d 2d", "P", "PT"]
 )
-def test_what_is_no_duration_is_refused_with_an_example(text) -> None:
+def test_invalid_duration_is_refused_with_an_example(text) -> None:
     with pytest.raises(ValueError, match="500ms"):
         parse_duration_ms(text)
 
@@ -120,7 +120,7 @@ def test_what_is_no_duration_is_refused_with_an_example(text) -> None:
         ("9" * 19 + "w", "too large"),
     ],
 )
-def test_a_duration_is_refused_for_its_reason(text, why) -> None:
+def test_invalid_duration_error_gives_the_reason(text, why) -> None:
     with pytest.raises(ValueError, match=why):
         parse_duration_ms(text)
 
@@ -139,18 +139,18 @@ def test_a_count_has_no_unit(text) -> None:
 
 
 @given(NUMBERS)
-def test_exact_texts_are_read_back(number) -> None:
+def test_exact_formatting_round_trips(number) -> None:
     assert parse_size(size_text(number)) == number
     assert parse_duration_ms(duration_text(number)) == number
 
 
 @given(NUMBERS)
-def test_rounded_texts_are_read_back_as_near_as_they_are(number) -> None:
+def test_rounded_formatting_parses_back_within_its_precision(number) -> None:
     assert parse_size(about_size(number)) == pytest.approx(number, rel=0.005)
     assert parse_duration_ms(about_duration(number)) == pytest.approx(number, rel=0.005)
 
 
-def test_the_page_about_units_says_what_is_read() -> None:
+def test_units_page_matches_the_parser() -> None:
     page = (Path(__file__).parents[2] / "docs" / "reference" / "times.md").read_text()
     for title, parse in (("Durations", parse_duration_ms), ("Sizes", parse_size)):
         section = page.split(f"\n## {title}\n")[1].split("\n## ")[0]

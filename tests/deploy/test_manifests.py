@@ -67,7 +67,7 @@ def test_each_alert_has_a_runbook_and_a_real_cause() -> None:
     run("promtool", "check", "rules", str(alerts))
 
 
-def test_alerts_and_dashboard_ask_for_figures_that_there_are() -> None:
+def test_alerts_and_dashboard_use_only_existing_metrics() -> None:
     known = set(re.findall(r"^\| `(\w+)`", (ROOT / "docs/reference/metrics.md").read_text(), re.M))
     for file in ("alerts.yaml", "dashboard.json"):
         asked = set(re.findall(r"\bcute_\w+", (DEPLOY / "monitoring" / file).read_text()))

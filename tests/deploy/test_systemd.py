@@ -43,7 +43,7 @@ def service(machine: Machine) -> dict[str, str]:
     return dict(line.split("=", 1) for line in lines if "=" in line)
 
 
-async def test_the_service_starts_comes_back_and_stops(machine: Machine) -> None:
+async def test_service_starts_restarts_and_stops(machine: Machine) -> None:
     def leads() -> bool:
         return service(machine).get("StatusText") == "leader"
 
@@ -93,7 +93,7 @@ def check_backups(machine: Machine) -> None:
     assert "cute-backup.service" in machine.run("systemctl", "list-timers")
 
 
-async def test_the_service_starts_on_what_root_has_recovered_or_restored(machine: Machine) -> None:
+async def test_service_starts_on_data_recovered_or_restored_by_root(machine: Machine) -> None:
     def cute(*words: str) -> str:
         return machine.run("/opt/cute/bin/cute", *words)
 
@@ -111,7 +111,7 @@ async def test_the_service_starts_on_what_root_has_recovered_or_restored(machine
         machine.run("systemctl", "stop", "cute")
 
 
-async def test_wrong_settings_are_not_tried_again(machine: Machine) -> None:
+async def test_service_is_not_restarted_on_invalid_settings(machine: Machine) -> None:
     (machine.root / "etc/cute/node.toml").write_text(SETTINGS + "\ncolour = 'red'\n")
     machine.run("systemctl", "start", "cute")
     failed = service(machine)

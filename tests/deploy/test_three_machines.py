@@ -95,7 +95,7 @@ def is_up(machine: Machine) -> bool:
     return machine.run("systemctl", "is-active", "basic.target") == "active"
 
 
-async def test_a_cluster_with_backups_and_alerts_from_nothing(lab: Any) -> None:
+async def test_deployment_guide_builds_a_cluster_with_backups_and_alerts(lab: Any) -> None:
     machines, shell = lab
     certificates, nodes, access, check, backups, drill, alerts = blocks()
     assert "fine: " in shell(certificates, nodes, access, check)

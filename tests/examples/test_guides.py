@@ -144,7 +144,7 @@ def test_every_program_creates_the_streams_that_it_uses() -> None:
             assert {*used} <= {*created}, (page, program)
 
 
-def test_documented_commands_are_valid_shell(cluster: CuteCluster) -> None:
+def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
     for command, _ in commands("docs/shell.md"):
         run(cluster, ["sh", "-c", command.replace("1000000", "1000")])
     assert cluster.client().stream("orders").high_watermark == 2001

@@ -37,7 +37,7 @@ def test_a_disk_without_power_keeps_exactly_what_was_fsynced(tmp_path: Path) -> 
         assert (disk.root / "file").read_bytes() == b"kept"
 
 
-def test_a_cut_way_is_cut_in_one_direction_until_it_heals() -> None:
+def test_one_way_partition_lasts_until_healed() -> None:
     needs(netns.why_not())
     with contextlib.closing(Network(["a", "b"])) as network, contextlib.ExitStack() as stack:
         sockets = {}

@@ -50,7 +50,7 @@ def corpus(name: str) -> list[bytes]:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_was_kept_still_holds_and_takes_little_memory(name: str) -> None:
+def test_corpus_inputs_pass_within_the_memory_bound(name: str) -> None:
     target, inputs = load(name), corpus(name)
     target(inputs[0])
     tracemalloc.start()
@@ -65,7 +65,7 @@ def test_what_was_kept_still_holds_and_takes_little_memory(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", TARGETS)
-def test_what_differs_a_little_holds_too(name: str) -> None:
+def test_mutated_corpus_inputs_pass(name: str) -> None:
     target, inputs = load(name), corpus(name)
 
     @settings(

@@ -107,7 +107,7 @@ WAYS = {
 }
 """In the order in which they are asked."""
 FRAMES = {"APPEND", "FOLLOW", "CREDIT", "UNFOLLOW", "TOKEN"}
-"""What clients send. The first two are judged each by itself (`test_frames_go_by_the_token…`), the
+"""What clients send. The first two are judged each by itself (`test_frames_are_authorized…`), the
 others reach only what their connection has opened.
 """
 PROBLEM_MEMBERS = {

@@ -67,7 +67,9 @@ async def test_commands_read_all_partitions(clicks) -> None:
     await tail.communicate()
 
 
-async def test_deletion_confirms_all_partitions(clicks, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_deletion_prompt_covers_all_partitions(
+    clicks, monkeypatch: pytest.MonkeyPatch
+) -> None:
     answers = io.StringIO("n\n")
     answers.isatty = lambda: True  # type: ignore[method-assign]
     monkeypatch.setattr("sys.stdin", answers)

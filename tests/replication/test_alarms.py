@@ -69,7 +69,7 @@ ALONE = replace(WELL, leader=None, waits_for={"n2": "cannot be reached"})
         (replace(WELL, limits=[FULL]), "approaching a limit: tokens", "limits"),
     ],
 )
-def test_a_beginning_a_reminder_a_minute_and_an_end(
+def test_alarm_logs_its_start_a_reminder_each_minute_and_its_end(
     status: ClusterStatus,
     event: str,
     runbook: str,

@@ -28,7 +28,7 @@ async def nobody_leads(cluster: Cluster) -> None:
         assert {node.status.leader_id for node in cluster.running.values()} == {None}
 
 
-async def test_a_majority_with_empty_disks_founds_nothing(make_cluster: MakeCluster) -> None:
+async def test_majority_with_empty_disks_does_not_bootstrap(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"kept")
     cluster_id = (await cluster.leader()).status.cluster().cluster_id
@@ -68,7 +68,7 @@ async def test_one_empty_disk_joins_the_cluster_of_the_others(make_cluster: Make
     assert await cluster.values("n3") == [b"kept", b"more"]
 
 
-async def test_a_cluster_is_founded_without_a_node_that_somebody_calls_lost(
+async def test_cluster_bootstraps_without_a_node_declared_lost(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(timing=FAST)
@@ -92,7 +92,7 @@ async def test_a_cluster_is_founded_without_a_node_that_somebody_calls_lost(
     await cluster.append(b"b")
 
 
-async def test_no_cluster_is_founded_beside_data_whatever_somebody_says(
+async def test_bootstrap_is_refused_while_a_node_has_data(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(timing=FAST)
@@ -105,7 +105,7 @@ async def test_no_cluster_is_founded_beside_data_whatever_somebody_says(
         await members.found(["n3"], timeout_s=60)
 
 
-async def test_data_that_was_called_lost_stays_when_it_comes_back(
+async def test_data_declared_lost_is_kept_when_its_node_returns(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(timing=FAST)

@@ -112,7 +112,7 @@ async def test_a_node_that_comes_late_gets_everything(
     assert cluster.running["n3"].reads.stream("empty").high_watermark == 0
 
 
-async def test_what_was_fetched_survives_and_goes_on_with_the_log(
+async def test_fetched_snapshot_survives_and_continues_with_the_log(
     make_cluster: MakeCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster = await make_cluster(limits=SHORT_LOG)
@@ -156,7 +156,7 @@ async def test_fetching_goes_on_with_a_new_leader(
 
 
 @pytest.mark.parametrize("trims", [False, True], ids=["side", "trimmed segment"])
-async def test_files_that_are_done_with_here_stay_for_a_snapshot_that_names_them(
+async def test_obsolete_files_are_kept_for_a_snapshot_that_lists_them(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch, trims: bool
 ) -> None:
     """The others have yet to settle a link, so they keep its side and its stream's trimmed

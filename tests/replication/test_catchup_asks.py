@@ -67,7 +67,7 @@ def folder(tmp_path: Path) -> Any:
         yield folder
 
 
-def test_few_are_under_way_and_late_ones_are_waited_for(
+def test_fetch_requests_in_flight_are_bounded_and_late_ones_awaited(
     folder: DataFolder, times: list[float]
 ) -> None:
     fetch = Fetch(folder, 1 << 40)
@@ -81,7 +81,7 @@ def test_few_are_under_way_and_late_ones_are_waited_for(
     assert len(fetch.asked) == 2 * PIECES_UNDER_WAY
 
 
-def test_what_got_lost_is_asked_for_again(folder: DataFolder, times: list[float]) -> None:
+def test_lost_fetch_request_is_retried(folder: DataFolder, times: list[float]) -> None:
     fetch = Fetch(folder, 1 << 40)
     first = list(fetch.asked)
     fetch.answer(first[1])
@@ -90,7 +90,7 @@ def test_what_got_lost_is_asked_for_again(folder: DataFolder, times: list[float]
     assert fetch.asked[PIECES_UNDER_WAY:] == [first[0], *first[2:]]
 
 
-def test_an_answer_that_is_too_short_ends_the_fetch(folder: DataFolder, times: list[float]) -> None:
+def test_short_response_ends_the_fetch(folder: DataFolder, times: list[float]) -> None:
     fetch = Fetch(folder, 1 << 40)
     fetch.catchup.arrived("n1", SnapshotData(fetch.asked[0].request, b"short"))
     assert fetch.catchup.index is None
@@ -109,7 +109,7 @@ def fetch_all(fetch: Fetch, times: list[float], late_s: float = 0.0) -> Iterator
         yield times[-1] - started
 
 
-def test_it_asks_no_faster_than_it_may(folder: DataFolder, times: list[float]) -> None:
+def test_fetch_is_rate_limited(folder: DataFolder, times: list[float]) -> None:
     fetch = Fetch(folder, PIECE_BYTES)
     for seconds in fetch_all(fetch, times):
         allowed = PIECE_BYTES * (1 + seconds + catchup.PACE_SLACK_S)
@@ -117,7 +117,7 @@ def test_it_asks_no_faster_than_it_may(folder: DataFolder, times: list[float]) -
     assert seconds >= 19.9
 
 
-def test_a_short_delay_is_made_up_for(folder: DataFolder, times: list[float]) -> None:
+def test_fetch_pacing_compensates_for_short_delays(folder: DataFolder, times: list[float]) -> None:
     """At 100 pieces a second a timer that rings 5 ms late each time would cost a third."""
     fetch = Fetch(folder, 100 * PIECE_BYTES)
     *_, seconds = fetch_all(fetch, times, late_s=0.005)

@@ -41,7 +41,7 @@ def one_round(folder: Path, measures: Measures, between: Callable[[], None]) -> 
     return read, len(renewals)
 
 
-def test_a_sound_one_is_read_to_its_end(folder: Path) -> None:
+def test_intact_checkpoint_is_read_to_its_end(folder: Path) -> None:
     read, renewals = one_round(folder, Measures(), lambda: None)
     assert read > sum(map(len, SECTIONS))
     assert not renewals
@@ -57,7 +57,7 @@ def test_any_flipped_bit_is_noticed(folder: Path) -> None:
         flip(path, position)
 
 
-def test_one_replaced_while_it_is_read_is_no_damage(folder: Path) -> None:
+def test_checkpoint_replaced_during_the_scrub_is_not_damage(folder: Path) -> None:
     measures = Measures()
 
     def replace() -> None:
@@ -67,11 +67,11 @@ def test_one_replaced_while_it_is_read_is_no_damage(folder: Path) -> None:
     assert one_round(folder, measures, replace)[1] == 0
 
 
-def test_none_is_none(tmp_path: Path) -> None:
+def test_missing_checkpoint_is_not_damage(tmp_path: Path) -> None:
     assert one_round(tmp_path, Measures(), lambda: None) == (0, 0)
 
 
-async def test_a_running_node_writes_it_anew(make_cluster: MakeCluster) -> None:
+async def test_running_node_rewrites_a_damaged_checkpoint(make_cluster: MakeCluster) -> None:
     limits = Limits(checkpoint_bytes=1, scrub_bytes_per_s=64 << 20, scrub_pause_s=0.05)
     cluster = await make_cluster(1, limits=limits)
     await cluster.append(b"value" * 100)

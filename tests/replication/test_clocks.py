@@ -72,7 +72,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
         (DAY_MS, [DAY_MS, 0], DAY_MS),
     ],
 )
-def test_the_majority_knows_the_time(
+def test_clock_error_is_measured_against_the_majority(
     world: World, own_ms: int, others_ms: list[int], error_ms: int
 ) -> None:
     world.hear(**{f"n{number}": each for number, each in enumerate(others_ms, 2)})
@@ -81,19 +81,19 @@ def test_the_majority_knows_the_time(
     assert world.clocks.is_off == (own_ms != error_ms)
 
 
-def test_offsets_are_told_by_node(world: World) -> None:
+def test_clock_offsets_are_reported_per_node(world: World) -> None:
     world.hear(n2=0, n3=-40_000)
     assert world.clocks.offsets_ms() == {"n1": 0, "n2": 0, "n3": -40_000}
 
 
-def test_a_message_that_comes_late_makes_no_clock_wrong(world: World) -> None:
+def test_delayed_message_is_not_clock_skew(world: World) -> None:
     world.hear(n2=0, n3=0)
     for peer in ("n2", "n3"):
         world.clocks.heard(peer, world.true_ms - 30_000)
     assert not world.clocks.is_off
 
 
-def test_who_is_not_heard_or_no_member_any_more_does_not_count(world: World) -> None:
+def test_silent_and_removed_nodes_do_not_count(world: World) -> None:
     world.hear(n2=DAY_MS, n3=DAY_MS, n9=DAY_MS)
     assert set(world.clocks.offsets_ms()) == {"n1", "n2", "n3"}
     assert world.clocks.is_off
@@ -113,7 +113,7 @@ def test_log_time_passes_with_the_monotonic_clock(world: World) -> None:
     assert world.clocks.log_ms() == 9_000
 
 
-def test_a_follower_goes_by_what_the_leader_says_last(world: World) -> None:
+def test_follower_uses_the_latest_time_from_the_leader(world: World) -> None:
     world.core.is_leader = False
     assert world.clocks.log_ms() == 5_000
     world.now += 2

@@ -84,14 +84,14 @@ def run(*bases: int, end: int, size: int = 150, records: int = 5) -> CompactedRu
         ({"min_compaction_lag_ms": 20}, 0, 28, None),
     ],
 )
-def test_what_is_due(
+def test_when_compaction_is_due(
     config: dict[str, Any], cleaned_until: int, now_ms: int, end_offset: int | None
 ) -> None:
     found = pass_over(stream(cleaned_until, **config), now_ms)
     assert (found.end_offset if found is not None else None) == end_offset
 
 
-def test_a_tombstone_has_its_time_from_the_pass_that_removed_what_it_deletes() -> None:
+def test_tombstone_retention_starts_at_the_pass_that_removed_its_target() -> None:
     made = stream(delete_retention_ms=1600)
     made.cleaned(10, 5_000)
     assert made.tombstones_below(6_599) == 0
@@ -127,14 +127,14 @@ def test_a_run_takes_the_place_of_the_segments_it_was_made_of() -> None:
         CompactedRun([SegmentName(10, 1)], 20, b"", 100, 1, DIGEST, BRIDGE),
     ],
 )
-def test_segments_that_are_others_now_stay(other: CompactedRun) -> None:
+def test_run_does_not_replace_segments_that_have_changed(other: CompactedRun) -> None:
     segments = stream().segments
     before = segments.rows()
     assert not segments.replace(other)
     assert segments.rows() == before
 
 
-def test_the_first_record_may_be_behind_what_compaction_removed() -> None:
+def test_oldest_offset_skips_records_removed_by_compaction() -> None:
     made = stream()
     assert made.oldest_offset == 0
     assert made.segments.replace(run(0, end=10, records=0))
@@ -176,7 +176,7 @@ def compacts(machine: StateMachine, *bases: int, end: int, cleaned: int = 0) -> 
     return CompactStream("s", stream_id, made, cleaned, 1_000_000)
 
 
-def test_an_entry_changes_the_list_at_once_and_the_files_wait(applied: Applied) -> None:
+def test_compaction_entry_updates_the_segment_list_before_the_files(applied: Applied) -> None:
     machine = applied.machine
     assert applied(compacts(machine, 0, 1, end=2)) is True
     assert [row.name for row in machine.streams["s"].segments.rows()] == [(0, 1), (2, 0)]
@@ -193,7 +193,7 @@ def test_a_stream_that_is_not_compacted_any_more_stays_as_it_is(applied: Applied
     assert applied(compacts(applied.machine, 0, 1, end=2)) is False
 
 
-def test_a_checkpoint_keeps_what_waits_to_be_done(applied: Applied) -> None:
+def test_checkpoint_keeps_pending_compactions(applied: Applied) -> None:
     """Until the files are as the list says, and whether or not the node has noticed."""
     machine = applied.machine
     segments = machine.streams["s"].segments.rows()
@@ -311,9 +311,7 @@ async def test_all_replicas_compact_alike_and_a_restart_finds_it(
     assert [record.offset for batch in again.batches for record in batch.records()] == left
 
 
-async def test_a_stream_that_nobody_appends_to_is_compacted(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+async def test_idle_stream_is_compacted(make_cluster: MakeCluster, tmp_path: Path) -> None:
     cluster = await make_cluster(3, FAST)
     config = {**COMPACT, "max.compaction.lag.ms": 100}
     await (await cluster.leader()).writes.create_stream("t", config, timeout_s=60)

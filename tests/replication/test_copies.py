@@ -28,7 +28,9 @@ async def original(make_cluster: MakeCluster) -> Cluster:
     return cluster
 
 
-async def test_a_restore_drill_goes_its_own_way(original: Cluster, tmp_path: Path) -> None:
+async def test_restore_drill_is_independent_of_the_original_cluster(
+    original: Cluster, tmp_path: Path
+) -> None:
     copy = copy_of(original, tmp_path / "copy")
     await original.start()
     leader = await original.leader()
@@ -71,7 +73,7 @@ async def test_a_copy_that_dials_the_original_is_turned_away(
         await copy.stop()
 
 
-async def test_a_node_whose_address_is_written_otherwise_is_no_copy(original: Cluster) -> None:
+async def test_node_with_a_respelled_address_is_not_a_copy(original: Cluster) -> None:
     """From IP addresses to names, node by node."""
     await original.start()
     for name in ("n3", "n2", "n1"):
@@ -84,7 +86,7 @@ async def test_a_node_whose_address_is_written_otherwise_is_no_copy(original: Cl
     assert await original.values("n1") == [b"a", *[b"under a name"] * 3]
 
 
-async def test_the_one_where_the_log_says_takes_its_place_back(
+async def test_node_at_the_logged_address_displaces_its_copy(
     original: Cluster, tmp_path: Path
 ) -> None:
     """A copy came first, while the original was down."""

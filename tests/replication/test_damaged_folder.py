@@ -57,7 +57,7 @@ async def grown(make_cluster: MakeCluster, *, with_checkpoint: bool) -> tuple[Cl
 
 
 @pytest.mark.parametrize("damage", [flip_log, lose_log, flip_checkpoint, flip_mark])
-async def test_it_comes_back_as_another_and_gets_everything(
+async def test_damaged_node_rejoins_as_new_and_fetches_everything(
     make_cluster: MakeCluster, damage: Callable[[Path], None]
 ) -> None:
     cluster, name = await grown(make_cluster, with_checkpoint=damage is not flip_log)
@@ -79,7 +79,7 @@ async def test_it_comes_back_as_another_and_gets_everything(
     assert await cluster.values(name) == [*VALUES, b"more"]
 
 
-async def test_a_node_alone_refuses_to_start(make_cluster: MakeCluster) -> None:
+async def test_damaged_single_node_refuses_to_start(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(1, limits=LIMITS)
     await cluster.append(*VALUES)
     await cluster.stop("n1")
@@ -125,7 +125,7 @@ async def test_all_damaged_at_once_wait_and_keep_what_they_have(make_cluster: Ma
         assert (cluster.folder_of(name) / "streams.damaged").exists()
 
 
-async def test_a_log_that_rests_says_that_its_end_is_durable(make_cluster: MakeCluster) -> None:
+async def test_idle_log_marks_its_end_as_durable(make_cluster: MakeCluster) -> None:
     """So that a bad last entry is not taken for a write that never ended."""
     cluster = await make_cluster(3, limits=LIMITS)
     await cluster.append(*VALUES[:50])
@@ -156,7 +156,7 @@ async def test_lost_entries_are_sent_again(make_cluster: MakeCluster) -> None:
     assert await cluster.values(name) == [*VALUES, b"more"]
 
 
-async def test_damage_that_only_others_would_read_is_skipped(make_cluster: MakeCluster) -> None:
+async def test_damaged_old_log_is_bypassed_with_a_snapshot(make_cluster: MakeCluster) -> None:
     """The leader's old log is bad where a follower that was away goes on: it gets a snapshot."""
     cluster = await make_cluster(3, limits=Limits(wal_segment_bytes=32 << 10, wal_cache_bytes=1))
     await cluster.append(VALUES[0])

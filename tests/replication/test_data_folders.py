@@ -41,7 +41,7 @@ def as_then(now: dict[str, Any], then: dict[str, Any]) -> Any:
     }
 
 
-def test_the_folders_are_there_and_small() -> None:
+def test_fixture_folders_exist_and_are_small() -> None:
     assert {"v1-clean", "v1-torn"} <= set(FOLDERS)
     files = [path for path in COMMITTED.rglob("v1*") for path in [path, *path.rglob("*")]]
     assert sum(path.stat().st_size for path in files if path.is_file()) < 200_000
@@ -66,7 +66,7 @@ async def test_streams_and_records_are_as_they_were(opened: Opened, name: str) -
 
 
 @pytest.mark.parametrize("name", FOLDERS)
-async def test_repeats_are_answered_with_the_first_receipt(opened: Opened, name: str) -> None:
+async def test_duplicates_get_the_original_receipt(opened: Opened, name: str) -> None:
     replica = await opened(name)
     facts = facts_of(name)
     end = replica.reads.stream("orders").high_watermark
@@ -84,7 +84,7 @@ async def test_repeats_are_answered_with_the_first_receipt(opened: Opened, name:
 
 
 @pytest.mark.parametrize("name", FOLDERS)
-async def test_producers_go_on_where_they_were(opened: Opened, name: str) -> None:
+async def test_producers_resume_their_sequences(opened: Opened, name: str) -> None:
     replica = await opened(name)
     producer, epoch, sequence = facts_of(name)["stamps"][-1]["stamp"]
     end = replica.reads.stream("orders").high_watermark
@@ -102,7 +102,7 @@ async def test_producers_go_on_where_they_were(opened: Opened, name: str) -> Non
         await next_batch(2)
 
 
-def test_in_the_torn_folder_streams_came_and_went_behind_the_checkpoint() -> None:
+def test_torn_folder_has_streams_created_and_deleted_after_the_checkpoint() -> None:
     """The node says there are two; the files are older, or newer, than that."""
     streams = COMMITTED / "v1-torn" / "streams"
     assert [path.name[-1] for path in sorted(streams.iterdir())] == ["1", "2", "4"]

@@ -34,25 +34,25 @@ def after(monkeypatch: pytest.MonkeyPatch) -> Callable[..., float | None]:
     return after
 
 
-def test_a_trend_lasts_for_hours(after) -> None:
+def test_disk_forecast_needs_hours_of_growth(after) -> None:
     assert after([]) is None
     assert after([10] * 5) is None, "five hours are too few"
     assert after([10] * 6) == pytest.approx(30)
     assert after([10] * 6 + [0]) is None, "it does not fill any more"
 
 
-def test_an_import_is_no_trend(after) -> None:
+def test_disk_forecast_ignores_a_one_off_import(after) -> None:
     assert after([0, 0, 200, 200, 200, 0]) is None
     assert after([1, 1, 200, 200, 1, 1]) == pytest.approx(300), "the slowest hour counts"
 
 
-def test_an_import_every_night_is_one(after) -> None:
+def test_disk_forecast_counts_a_nightly_import(after) -> None:
     night = [0] * 20 + [100, 20, 0, 0]
     assert after(night * 2) is None
     assert after(night * 3) == pytest.approx(60)
 
 
-def test_what_retention_holds_stops_growing(after) -> None:
+def test_disk_forecast_accounts_for_retention(after) -> None:
     paces = [10] * 6
 
     def ends(hours: float, gb_an_hour: float) -> list[tuple[float, float]]:
@@ -82,13 +82,15 @@ def stream(hours: int, **config: int) -> Stream:
         ({"retention_ms": 24 * HOUR_MS, "retention_bytes": 16 * GB}, 6),
     ],
 )
-def test_when_retention_begins_to_hold(config: dict[str, int], left_hours: int) -> None:
+def test_growth_ends_when_retention_starts_to_apply(
+    config: dict[str, int], left_hours: int
+) -> None:
     ((end_s, pace),) = growth_ends([stream(10, **config)], 10 * HOUR_MS)
     assert end_s / HOUR_S == pytest.approx(left_hours, abs=0.01)
     assert pace * HOUR_S == pytest.approx(GB, rel=0.01)
 
 
-def test_whose_growth_has_no_end() -> None:
+def test_streams_without_a_predictable_end_of_growth_are_omitted() -> None:
     held = stream(10, retention_ms=5 * HOUR_MS)
     endless = stream(10)
     compacted = stream(10, retention_ms=24 * HOUR_MS)

@@ -65,7 +65,9 @@ async def refused(cluster: Cluster) -> None:
         await leader.writes.append(append_of(b"refused"), timeout_s=60)
 
 
-async def test_all_disks_short(make_cluster: MakeCluster, disks: Disks) -> None:
+async def test_appends_are_refused_when_all_disks_are_low(
+    make_cluster: MakeCluster, disks: Disks
+) -> None:
     cluster = await make(make_cluster)
     disks.free = dict.fromkeys(cluster.running, RESERVE // 2)
     await refused(cluster)
@@ -79,14 +81,18 @@ async def test_all_disks_short(make_cluster: MakeCluster, disks: Disks) -> None:
     assert (await cluster.append(b"again")).first_offset == 0
 
 
-async def test_a_majority_of_followers_short(make_cluster: MakeCluster, disks: Disks) -> None:
+async def test_appends_are_refused_when_a_majority_of_followers_is_low_on_space(
+    make_cluster: MakeCluster, disks: Disks
+) -> None:
     cluster = await make(make_cluster)
     leader = await cluster.leader()
     disks.free = {name: RESERVE // 2 for name in cluster.running if name != leader.id}
     await refused(cluster)
 
 
-async def test_a_leader_alone_short_gives_way(make_cluster: MakeCluster, disks: Disks) -> None:
+async def test_leader_steps_down_when_only_its_disk_is_low(
+    make_cluster: MakeCluster, disks: Disks
+) -> None:
     cluster = await make(make_cluster)
     old = await cluster.leader()
     disks.free = {old.id: RESERVE // 2}
@@ -192,7 +198,7 @@ def alarm(caplog: pytest.LogCaptureFixture, event: str) -> dict[str, Any] | None
     return next((vars(each) for each in caplog.records if each.getMessage() == event), None)
 
 
-async def test_a_link_without_room_holds_up_only_its_stream_and_the_log_says_so(
+async def test_link_without_disk_space_blocks_only_its_stream_and_is_logged(
     make_cluster: MakeCluster,
     disks: Disks,
     monkeypatch: pytest.MonkeyPatch,
@@ -223,7 +229,7 @@ async def test_a_link_without_room_holds_up_only_its_stream_and_the_log_says_so(
     await until(lambda: not (machine.backlog.compactions or machine.sides), "all runs to be done")
 
 
-async def test_a_leader_without_room_to_settle_says_so_and_goes_on_later(
+async def test_leader_without_space_to_materialize_reports_it_and_resumes_later(
     make_cluster: MakeCluster,
     disks: Disks,
     monkeypatch: pytest.MonkeyPatch,

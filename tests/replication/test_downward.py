@@ -75,7 +75,7 @@ async def test_a_long_way_takes_few_reads() -> None:
         assert log.reads < reads_max
 
 
-async def test_no_more_records_are_read_than_are_wanted() -> None:
+async def test_no_more_records_are_read_than_requested() -> None:
     log = Log([(0, 1, 10)] * 100)
     descent = Descent(log.read, log.end, 205)
     await descent.next(0, 1 << 20, 5)

@@ -8,7 +8,7 @@ from cute_logger.replication.errors import MembershipConflict
 from support.replicas import FAST, MakeCluster, until
 
 
-async def test_a_drained_leader_gives_way_and_is_not_elected_again(
+async def test_drained_leader_steps_down_and_is_not_reelected(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(timing=FAST)

@@ -44,7 +44,7 @@ def append(**changes: Any) -> bytes:
     return pack([[1, *(fields | changes).values()]])
 
 
-def test_an_append_like_these_is_understood() -> None:
+def test_well_formed_append_entry_round_trips() -> None:
     (command,) = decode_commands(memoryview(append()))
     assert decode_commands(memoryview(encode_commands([command]))) == [command]
 
@@ -72,7 +72,7 @@ def test_an_append_like_these_is_understood() -> None:
         pack([[12, [], [], None, bytes(16), 2**63]]),
     ],
 )
-def test_what_no_leader_of_ours_writes_is_a_bad_entry(payload: bytes) -> None:
+def test_malformed_command_is_a_bad_entry(payload: bytes) -> None:
     with pytest.raises(BadEntry):
         decode_commands(memoryview(payload))
 
@@ -81,7 +81,7 @@ def test_what_no_leader_of_ours_writes_is_a_bad_entry(payload: bytes) -> None:
     "payload",
     [b"", b"\xc1", pack([[["a", "h", 70_000]]]), pack([[["a", "h", -1]]]), b"\x91\x91\x93\xa1\xff"],
 )
-def test_what_is_no_list_of_members_is_a_bad_entry(payload: bytes) -> None:
+def test_malformed_member_list_is_a_bad_entry(payload: bytes) -> None:
     with pytest.raises(BadEntry):
         decode_config(payload)
 
@@ -98,7 +98,7 @@ def test_a_setting_of_any_value_is_applied(setting: str, value: int | str | bool
     assert applied.append(b"a", stream="t", key="k").first_offset == 0
 
 
-def test_a_lease_may_be_as_long_and_a_clock_may_jump_as_far_as_a_number_goes() -> None:
+def test_extreme_lease_durations_and_clock_jumps_are_applied() -> None:
     """… and the state can still be kept."""
     applied = Applied()
     applied(CreateStream("s", {}, applied.now))
@@ -110,7 +110,7 @@ def test_a_lease_may_be_as_long_and_a_clock_may_jump_as_far_as_a_number_goes() -
     assert again.machine.groups.names() == ["g"]
 
 
-def test_a_transaction_of_another_shape_is_no_repeat_whatever_its_digest() -> None:
+def test_transaction_with_a_different_shape_is_not_a_duplicate() -> None:
     applied = Applied()
     applied(CreateStream("s", {}, applied.now))
     commit = CommitOffset("g", "s", 0, None, applied.now)

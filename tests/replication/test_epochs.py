@@ -79,7 +79,7 @@ def test_a_forgotten_epoch_never_ends_too_early(applied: Applied) -> None:
 
 
 @pytest.mark.parametrize("timestamp", [NOW, 0], ids=["at once", "by a clock that went back"])
-def test_a_stream_made_anew_has_higher_epochs(applied: Applied, timestamp: int) -> None:
+def test_recreated_stream_has_higher_epochs(applied: Applied, timestamp: int) -> None:
     for _ in range(3):
         applied(AddPartitions("s", 2, timestamp))
         applied.term += 5
@@ -89,7 +89,7 @@ def test_a_stream_made_anew_has_higher_epochs(applied: Applied, timestamp: int) 
         assert epoch(applied, "s@1") > before[1]
 
 
-def test_deleted_streams_keep_others_on_the_clock_and_take_bounded_room() -> None:
+def test_deleted_stream_epochs_are_bounded_and_barely_affect_other_streams() -> None:
     first = FirstEpochs()
     for number in range(10 * AHEAD_MAX):
         name = f"s{number}"
@@ -105,7 +105,7 @@ def test_a_wrong_clock_leaves_room_for_elections(applied: Applied) -> None:
     assert FIRST < epoch(applied, "t") < EPOCH_MAX - 10**8
 
 
-def test_a_fork_ends_all_that_the_old_cluster_went_on_to_write(applied: Applied) -> None:
+def test_fork_invalidates_later_epochs_of_the_old_cluster(applied: Applied) -> None:
     applied.append(b"a", b"b")
     fork(applied, NOW + 500_000)
     applied.append(b"c", b"d")
@@ -147,7 +147,7 @@ def test_a_stream_from_level_5_keeps_its_terms_until_a_fork() -> None:
     assert (epoch(applied), end_of(applied, 9)) == (FIRST, (3, 2))
 
 
-def test_a_stream_from_before_all_nodes_came_gets_its_epochs_with_the_level() -> None:
+def test_older_stream_gets_epochs_when_the_feature_level_rises() -> None:
     applied = Applied(1)
     applied(CreateStream("s", {}, NOW))
     applied.append(b"a")

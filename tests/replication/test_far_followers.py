@@ -50,7 +50,9 @@ async def test_catch_up_by_the_log_is_paced_unless_commits_wait_for_it(
     assert (await cluster.append(b"needs the slow one")).index > committed
 
 
-def test_a_near_node_is_asked_or_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_source_prefers_or_waits_for_a_nearby_node(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     now = [0.0]
     monkeypatch.setattr(clock, "now", lambda: now[0])
     peers = {"n4": Distant(0.2, Reach(99, None, {})), "n5": Distant(0.19, Reach(99, None, {}))}

@@ -53,7 +53,7 @@ def members_of(cluster_id: str, succession: Succession | None = None) -> Members
         ("n4", {"new_cluster_id": "given up"}),
     ],
 )
-def test_only_a_members_word_on_this_cluster_fences(peer: str, changes: dict[str, str]) -> None:
+def test_only_a_member_naming_this_cluster_can_fence_it(peer: str, changes: dict[str, str]) -> None:
     members = members_of("old")
     members.overruled = ("given up",)
     assert not heed(members, peer, msgspec.structs.replace(TAKEN_OVER, **changes))
@@ -61,7 +61,7 @@ def test_only_a_members_word_on_this_cluster_fences(peer: str, changes: dict[str
     assert heed(members, "n4", TAKEN_OVER)
 
 
-def test_a_cluster_fences_all_before_it_and_no_other() -> None:
+def test_cluster_fences_only_its_predecessors() -> None:
     members = members_of("newest", TAKEN_OVER)
     again = Succession("new", "newest", "n1", "disk of n1", 20, 2)
     members.add(2, succeeding(members.newest.without("n4").put(Member("n5", "n5", 0)), again))
@@ -102,7 +102,7 @@ async def take_over(cluster: Cluster, old: str) -> Replica:
     return cluster.running["n4"]
 
 
-async def test_a_restored_copy_at_a_members_address_stops_nothing(
+async def test_restored_copy_at_a_member_address_fences_nothing(
     make_cluster: MakeCluster,
 ) -> None:
     cluster, _ = await with_copy(make_cluster, b"a")
@@ -117,7 +117,7 @@ async def test_a_restored_copy_at_a_members_address_stops_nothing(
     await cluster.append(b"b")
 
 
-async def test_a_copy_that_takes_over_elsewhere_stops_nothing(
+async def test_copy_that_fails_over_elsewhere_fences_nothing(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     """The copy calls the old nodes, and so does somebody who repeats its words."""
@@ -181,7 +181,7 @@ async def test_a_node_that_rejoins_keeps_what_both_clusters_have(make_cluster: M
         assert 0 < fetching.fetched_bytes < 100_000
 
 
-async def test_what_is_unshared_is_told_apart_within_a_compacted_batch(
+async def test_divergent_records_are_identified_within_a_compacted_batch(
     make_cluster: MakeCluster,
 ) -> None:
     """Imported again, a shared record would undo what the new cluster has for its key since."""
@@ -238,7 +238,7 @@ async def test_a_fenced_node_can_become_a_cluster_of_its_own(make_cluster: MakeC
     assert new.status.is_leader
 
 
-async def test_rejoin_names_streams_as_the_export_takes_them(make_cluster: MakeCluster) -> None:
+async def test_rejoin_reports_stream_names_that_export_accepts(make_cluster: MakeCluster) -> None:
     cluster, old = await with_copy(make_cluster)
     writes = (await cluster.leader()).writes
     await writes.create_stream("clicks", {}, partitions=3, timeout_s=60)

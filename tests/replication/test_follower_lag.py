@@ -89,7 +89,7 @@ async def test_a_voter_that_crashed_does_not_take_old_entries_for_new(
     await until(remembers, "the leader's report", 20)
 
 
-async def test_a_node_without_a_leader_counts_from_the_last_one(make_cluster: MakeCluster) -> None:
+async def test_leaderless_node_measures_lag_from_the_last_leader(make_cluster: MakeCluster) -> None:
     began = time.monotonic()
     cluster = await with_learner(make_cluster)
     for name in cluster.initial_members:
@@ -103,7 +103,9 @@ async def test_a_node_without_a_leader_counts_from_the_last_one(make_cluster: Ma
     assert not cluster.running["n4"].status.is_standing_copy, "it cannot tell what it has shown"
 
 
-def test_a_long_cut_takes_bounded_memory_and_stays_precise(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_partition_keeps_lag_tracking_bounded_and_precise(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """An entry of 100 bytes is committed every second, for two days."""
     state = SimpleNamespace(commit=0, acked=0)
     monkeypatch.setattr(clock, "now", lambda: float(state.commit))

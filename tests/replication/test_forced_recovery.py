@@ -94,7 +94,7 @@ def numbers_given(cluster: Cluster, count: int) -> set[tuple[str, int]]:
     return {("producer", each[0]) for each in producers} | {("lease", each) for each in leases}
 
 
-async def test_what_the_old_cluster_gave_since_is_not_given_again(
+async def test_identifiers_issued_by_the_old_cluster_are_not_reused(
     make_cluster: MakeCluster,
 ) -> None:
     """Clients of its last hours go on, and who is new must not be taken for one of them."""
@@ -104,7 +104,7 @@ async def test_what_the_old_cluster_gave_since_is_not_given_again(
     assert not numbers_given(cluster, 1000) & since
 
 
-async def test_leases_go_on_above_all_that_a_busy_cluster_can_have_given(
+async def test_leases_continue_above_any_the_old_cluster_could_have_issued(
     make_cluster: MakeCluster,
 ) -> None:
     """Leases are fencing tokens, and every request of a worker takes one."""
@@ -114,7 +114,7 @@ async def test_leases_go_on_above_all_that_a_busy_cluster_can_have_given(
     assert 10_000 * 365 * 86_400 < lease < 2**53
 
 
-async def test_who_is_left_out_is_a_former_member(make_cluster: MakeCluster) -> None:
+async def test_omitted_node_becomes_a_former_member(make_cluster: MakeCluster) -> None:
     """Its key is no node's any more."""
     cluster = await crashed(make_cluster, b"a", b"b")
     cluster.initial_members.remove("n3")
@@ -126,7 +126,7 @@ async def test_who_is_left_out_is_a_former_member(make_cluster: MakeCluster) -> 
     assert members.former == ("n3",)
 
 
-def test_learners_and_drained_nodes_stay_what_they_are() -> None:
+def test_learners_and_drained_nodes_keep_their_roles() -> None:
     """A learner may be far away. The founder votes, whatever it was."""
     before = Config.of(
         [
@@ -145,7 +145,7 @@ def test_learners_and_drained_nodes_stay_what_they_are() -> None:
     )
 
 
-async def test_the_old_cluster_can_be_had_back(make_cluster: MakeCluster) -> None:
+async def test_forced_recovery_can_be_undone(make_cluster: MakeCluster) -> None:
     """What was replaced is complete: the lost disks came back after all."""
     cluster = await crashed(make_cluster, b"a", b"b", b"c")
     folder, before = cluster.folder_of("n1"), look_at(cluster, "n1")
@@ -158,7 +158,7 @@ async def test_the_old_cluster_can_be_had_back(make_cluster: MakeCluster) -> Non
     assert await cluster.values("n1") == [b"a", b"b", b"c"]
 
 
-async def test_only_who_names_the_cluster_may(make_cluster: MakeCluster) -> None:
+async def test_forced_recovery_requires_the_cluster_id(make_cluster: MakeCluster) -> None:
     cluster = await crashed(make_cluster, b"a", b"b")
     before = look_at(cluster, "n1")
     with pytest.raises(NotConfirmed):

@@ -130,7 +130,7 @@ async def test_space_is_freed_on_disks_without_a_free_block(cluster: Cluster) ->
     assert await cluster.values("n1") == [b"kept"]
 
 
-async def test_other_commands_leave_the_room_for_a_deletion(
+async def test_other_commands_leave_space_reserved_for_a_deletion(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(LIMITS, "wal_retain_bytes", 1 << 30)  # so the log only grows

@@ -31,7 +31,7 @@ def feed() -> GroupFeed:
     return made
 
 
-def test_a_commit_tells_the_lag(feed: GroupFeed) -> None:
+def test_commit_reports_the_lag(feed: GroupFeed) -> None:
     receipt = feed.commit(4)
     assert (receipt.offset, receipt.high_watermark, receipt.lag) == (4, 10, 6)
     assert receipt.index == feed.machine.applied_index
@@ -43,14 +43,14 @@ def test_a_commit_is_idempotent_and_may_go_back_without_a_lease(feed: GroupFeed)
         assert feed.commit(offset).offset == offset
 
 
-def test_nobody_has_come_further_than_the_end(feed: GroupFeed) -> None:
+def test_commit_beyond_the_end_is_refused(feed: GroupFeed) -> None:
     refused = feed.commit(11)
     assert isinstance(refused, BeyondHighWatermark)
     assert refused.facts["high_watermark"] == 10
     assert "g" not in feed.machine.groups
 
 
-def test_groups_and_streams_are_apart(feed: GroupFeed) -> None:
+def test_offsets_are_separate_per_group_and_stream(feed: GroupFeed) -> None:
     feed.commit(4)
     feed.commit(0, stream="t")
     feed.commit(7, group="h")
@@ -64,13 +64,13 @@ def test_an_unknown_stream_is_refused(feed: GroupFeed) -> None:
     assert len(feed.machine.groups) == 0
 
 
-def test_a_trim_leaves_the_offset(feed: GroupFeed) -> None:
+def test_committed_offset_survives_a_trim(feed: GroupFeed) -> None:
     feed.commit(4)
     feed(TrimStream("s", 8, feed.now))
     assert feed.committed() == 4
 
 
-def test_years_leave_the_offset(feed: GroupFeed) -> None:
+def test_committed_offset_never_expires(feed: GroupFeed) -> None:
     feed.commit(4)
     feed.now += 10 * 365 * 24 * 3_600_000
     feed.append(b"later")
@@ -78,7 +78,7 @@ def test_years_leave_the_offset(feed: GroupFeed) -> None:
     assert feed.committed() == 4
 
 
-def test_an_offset_goes_with_its_stream(feed: GroupFeed) -> None:
+def test_offset_is_deleted_with_its_stream(feed: GroupFeed) -> None:
     feed.commit(4)
     feed.commit(0, stream="t")
     lease = feed.acquire("a").lease
@@ -165,7 +165,7 @@ def test_a_released_lease_is_free_at_once(feed: GroupFeed) -> None:
     assert feed.acquire("a").lease > newer > lease
 
 
-def test_a_group_that_only_held_a_lease_goes_with_it(feed: GroupFeed) -> None:
+def test_group_with_only_a_lease_is_removed_on_release(feed: GroupFeed) -> None:
     feed.release(feed.acquire("a").lease)
     assert "g" not in feed.machine.groups
 
@@ -197,7 +197,7 @@ def test_a_group_is_deleted_when_nobody_holds_it(feed: GroupFeed) -> None:
     assert feed.committed() is None
 
 
-def test_there_is_a_bound_that_expired_leases_make_room_in(
+def test_expired_leases_free_capacity_under_the_limit(
     feed: GroupFeed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lower(monkeypatch, "positions", 3)
@@ -227,7 +227,7 @@ def test_a_deleted_group_makes_room_for_as_many_streams_as_it_had(
     assert isinstance(feed.commit(1), LimitReached)
 
 
-def test_a_copy_by_snapshot_decides_alike(feed: GroupFeed) -> None:
+def test_replica_restored_from_a_snapshot_decides_the_same(feed: GroupFeed) -> None:
     feed.commit(4)
     lease = feed.acquire("a", ttl_ms=1000).lease
     feed.acquire("b", group="h")

@@ -93,14 +93,14 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_nothing_in_the_way(leader: Leader) -> None:
+def test_condition_passes_without_a_conflict(leader: Leader) -> None:
     outcome = leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 1
     leader.apply()
     assert outcome[0].first_offset == 0
 
 
-def test_a_record_applied_since_breaks_it(leader: Leader) -> None:
+def test_record_applied_since_fails_the_condition(leader: Leader) -> None:
     for key in (b"x", b"k", b"k"):
         leader.add(append(key))
         leader.propose()
@@ -114,7 +114,7 @@ def test_a_record_applied_since_breaks_it(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("codec", CODECS.values())
-def test_a_record_under_way_makes_it_wait_until_it_is_applied(leader: Leader, codec: int) -> None:
+def test_in_flight_record_delays_the_condition_until_applied(leader: Leader, codec: int) -> None:
     leader.add(append(b"k", codec=codec))
     leader.propose()
     outcome = leader.add(append(b"k"), guarded=True)
@@ -128,7 +128,7 @@ def test_a_record_under_way_makes_it_wait_until_it_is_applied(leader: Leader, co
     assert later[0].first_offset == 1
 
 
-def test_what_was_under_way_and_was_refused_is_not_in_the_way(leader: Leader) -> None:
+def test_refused_in_flight_record_is_not_a_conflict(leader: Leader) -> None:
     refused = append(b"k")
     refused = AppendBatch("s", refused.body, 1, 2, 0, None, 77, None, None, refused.digest)
     leader.add(refused)
@@ -141,7 +141,7 @@ def test_what_was_under_way_and_was_refused_is_not_in_the_way(leader: Leader) ->
     assert outcome[0].first_offset == 0
 
 
-def test_others_keys_and_streams_under_way_are_not_in_the_way(leader: Leader) -> None:
+def test_in_flight_records_of_other_keys_and_streams_do_not_conflict(leader: Leader) -> None:
     leader.add(append(b"x"))
     leader.propose()
     leader.add(append(b"k", stream="other"))
@@ -152,7 +152,7 @@ def test_others_keys_and_streams_under_way_are_not_in_the_way(leader: Leader) ->
     assert outcome[0].first_offset == 1
 
 
-def test_of_two_in_one_turn_one_succeeds(leader: Leader) -> None:
+def test_one_of_two_appends_in_the_same_loop_iteration_succeeds(leader: Leader) -> None:
     outcomes = [leader.add(append(b"k"), guarded=True) for _ in range(3)]
     while leader.propose() or leader.under_way:
         leader.apply()
@@ -161,7 +161,9 @@ def test_of_two_in_one_turn_one_succeeds(leader: Leader) -> None:
 
 
 @pytest.mark.parametrize("is_held", [False, True])
-def test_the_commit_of_held_batches_counts(leader: Leader, is_held: bool) -> None:
+def test_commit_of_an_open_kafka_transaction_counts_as_a_conflict(
+    leader: Leader, is_held: bool
+) -> None:
     producer = leader.applied(RegisterProducer("till", 0))
     (leader.applied if is_held else leader.add)(HoldBatch(producer, 0, append(b"k"), 0))
     leader.add(EndTransaction(producer, True, False, 0))
@@ -171,7 +173,7 @@ def test_the_commit_of_held_batches_counts(leader: Leader, is_held: bool) -> Non
     assert isinstance(outcome[0], ConditionFailed)
 
 
-def test_a_transaction_under_way_counts(leader: Leader) -> None:
+def test_in_flight_transaction_counts_as_a_conflict(leader: Leader) -> None:
     leader.add(Transact([append(b"k")], [], None, b"", 0))
     leader.propose()
     outcome = leader.add(append(b"k"), guarded=True)
@@ -189,7 +191,7 @@ def test_an_entry_whose_outcome_is_unknown_is_not_waited_for(leader: Leader) -> 
     assert leader.propose() == 1
 
 
-def test_a_leader_that_does_not_know_all_waits(leader: Leader) -> None:
+def test_leader_with_incomplete_state_delays_the_condition(leader: Leader) -> None:
     leader.knows_all = False
     leader.add(append(b"k"), guarded=True)
     assert leader.propose() == 0
@@ -197,7 +199,7 @@ def test_a_leader_that_does_not_know_all_waits(leader: Leader) -> None:
     assert leader.propose() == 1
 
 
-def test_a_repeat_gets_its_receipt_whatever_its_condition(leader: Leader) -> None:
+def test_duplicate_gets_its_receipt_regardless_of_its_condition(leader: Leader) -> None:
     leader.add(append(b"k", once="1"))
     leader.propose()
     leader.apply()
@@ -206,7 +208,7 @@ def test_a_repeat_gets_its_receipt_whatever_its_condition(leader: Leader) -> Non
     assert outcome[0].duplicate
 
 
-def test_another_stream_of_the_name_is_looked_at_anew(leader: Leader) -> None:
+def test_condition_is_rechecked_on_a_recreated_stream(leader: Leader) -> None:
     outcome = leader.add(append(b"k"), guarded=True)
     leader.applied(DeleteStream("s", 0), CreateStream("s", {}, 0), append(b"k"))
     assert leader.propose() == 0
@@ -225,7 +227,7 @@ def refuse(leader: Leader, command: AppendBatch) -> list[Any]:
     return outcome
 
 
-def test_a_repeat_gets_its_receipt_without_the_log(leader: Leader) -> None:
+def test_duplicate_gets_its_receipt_without_a_log_entry(leader: Leader) -> None:
     first = leader.add(append(b"k", once="1"))
     leader.propose()
     leader.apply()
@@ -234,7 +236,7 @@ def test_a_repeat_gets_its_receipt_without_the_log(leader: Leader) -> None:
     assert (again[0].first_offset, again[0].duplicate) == (first[0].first_offset, True)
 
 
-def test_what_it_repeats_may_be_under_way(leader: Leader) -> None:
+def test_original_of_a_duplicate_may_be_in_flight(leader: Leader) -> None:
     leader.add(append(b"k", once="1"))
     leader.propose()
     again, other = refuse(leader, append(b"k", once="1")), refuse(leader, append(b"k", once="2"))
@@ -250,7 +252,7 @@ def test_what_it_repeats_may_be_under_way(leader: Leader) -> None:
     assert isinstance(other[0], DiskFull)
 
 
-def test_a_new_leader_may_not_know_yet_what_is_repeated(leader: Leader) -> None:
+def test_new_leader_may_not_know_a_duplicate_yet(leader: Leader) -> None:
     leader.knows_all = False
     again = refuse(leader, append(b"k", once="1"))
     assert leader.propose() == 0
@@ -273,7 +275,7 @@ def test_a_new_leader_does_not_answer_for_a_stream_that_is_gone(leader: Leader) 
     assert isinstance(again[0], DiskFull)
 
 
-def test_where_memory_has_no_longer_all_somebody_must_look_again(leader: Leader) -> None:
+def test_condition_is_rechecked_when_records_have_left_the_cache(leader: Leader) -> None:
     for _ in range(3):
         leader.add(append(b"x"))
         leader.propose()
@@ -285,7 +287,7 @@ def test_where_memory_has_no_longer_all_somebody_must_look_again(leader: Leader)
     assert outcome == [Verdict.LOOK_AGAIN]
 
 
-def test_who_waits_no_longer_is_let_go(leader: Leader) -> None:
+def test_abandoned_conditional_append_leaves_the_queue(leader: Leader) -> None:
     leader.add(append(b"k"))
     leader.propose()
     leader.add(append(b"k"), guarded=True)
@@ -301,7 +303,7 @@ def test_who_waits_no_longer_is_let_go(leader: Leader) -> None:
 # ---- what changes between the judgement and apply
 
 
-def test_a_sequence_that_is_not_due_yet_does_not_spare_the_condition(leader: Leader) -> None:
+def test_early_sequence_number_does_not_bypass_the_condition(leader: Leader) -> None:
     producer = leader.applied(RegisterProducer("till", 0))
     leader.add(replace(append(b"k"), producer=(*producer, 0)))
     outcome = leader.add(replace(append(b"k"), producer=(*producer, 1)), guarded=True)
@@ -311,7 +313,7 @@ def test_a_sequence_that_is_not_due_yet_does_not_spare_the_condition(leader: Lea
 
 
 @pytest.mark.parametrize("first_key", [b"k", b"another body"])
-def test_a_key_that_is_about_to_be_forgotten_does_not_spare_it(leader: Leader, first_key) -> None:
+def test_expiring_idempotency_key_does_not_bypass_the_condition(leader: Leader, first_key) -> None:
     leader.applied(append(first_key, once="1"))
     for command in (DeleteStream("s", 0), CreateStream("s", {}, 0), append(b"k")):
         leader.add(command)
@@ -324,7 +326,7 @@ def test_a_key_that_is_about_to_be_forgotten_does_not_spare_it(leader: Leader, f
 @pytest.mark.parametrize(
     "change", [CreateIndex("s", "i", "btree", "header:b", 0, True), DropIndex("s", "i", 0)]
 )
-def test_a_condition_is_looked_at_anew_if_an_index_has_changed(leader: Leader, change) -> None:
+def test_condition_is_rechecked_after_an_index_change(leader: Leader, change) -> None:
     leader.applied(CreateIndex("s", "i", "btree", "header:a", 0))
     outcome = leader.add(append(b"k"), guarded=True)
     leader.applied(change)

@@ -101,7 +101,7 @@ def test_a_transaction_may_have_no_parts(till: Till, commits: bool) -> None:
         assert till.end(commits=commits) is None
 
 
-def test_the_next_holder_of_the_name_ends_the_transaction(till: Till) -> None:
+def test_new_producer_with_the_same_name_ends_the_transaction(till: Till) -> None:
     till.send(0)
     successor = Till(till.feed)
     assert till.feed.machine.held.size == 0
@@ -111,7 +111,7 @@ def test_the_next_holder_of_the_name_ends_the_transaction(till: Till) -> None:
     assert len(successor.end().appends) == 1
 
 
-def test_one_that_timed_out_is_lost_until_it_is_aborted(till: Till) -> None:
+def test_timed_out_transaction_is_lost_until_aborted(till: Till) -> None:
     till.offset(1)
     till.feed.now += TIMEOUT_MS - 1
     assert till.send(0) is None
@@ -122,7 +122,7 @@ def test_one_that_timed_out_is_lost_until_it_is_aborted(till: Till) -> None:
     assert (till.end(commits=False), till.send(2), len(till.end().appends)) == (None, None, 1)
 
 
-def test_one_whose_stream_is_gone_is_lost(till: Till) -> None:
+def test_transaction_is_lost_when_its_stream_is_deleted(till: Till) -> None:
     before = till.written
     till.send(0)
     till.send(0, stream="t")
@@ -133,7 +133,7 @@ def test_one_whose_stream_is_gone_is_lost(till: Till) -> None:
     assert till.written == before
 
 
-def test_a_refused_part_has_to_come_again(till: Till) -> None:
+def test_refused_write_must_be_resent(till: Till) -> None:
     till.refuse(("s", 0), ("g", "t"))
     size = till.feed.machine.held.size
     till.refuse(("s", 0))
@@ -146,7 +146,7 @@ def test_a_refused_part_has_to_come_again(till: Till) -> None:
 
 
 @pytest.mark.parametrize("count", [1, REFUSED_MAX + 1])
-def test_one_that_cannot_be_saved_keeps_only_the_reason(till: Till, count: int) -> None:
+def test_doomed_transaction_keeps_only_the_reason(till: Till, count: int) -> None:
     assert till.send(0, *LARGE) is None
     till.refuse(*(("s", number) for number in range(1, count + 1)), is_final=count == 1)
     assert till.feed.machine.held.size < 1_000
@@ -154,7 +154,7 @@ def test_one_that_cannot_be_saved_keeps_only_the_reason(till: Till, count: int) 
     assert isinstance(till.end(), TransactionEnded)
 
 
-def test_a_member_is_judged_when_its_offsets_are_held(till: Till) -> None:
+def test_member_is_validated_when_its_offsets_are_added(till: Till) -> None:
     members = {"a": MemberRow("a", None, "", "", 1, 1, {})}
     till.feed(PutGroup("g", Roster(1, members=members), None, 0))
     assert till.offset(1, Committer("a", None, 1)) is None
@@ -163,7 +163,9 @@ def test_a_member_is_judged_when_its_offsets_are_held(till: Till) -> None:
     assert [each.offset for each in till.end().commits] == [1]
 
 
-def test_each_has_a_limit_and_all_share_one(till: Till, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_transactions_have_individual_and_shared_size_limits(
+    till: Till, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lower(monkeypatch, "kafka_transaction", 3_000)
     lower(monkeypatch, "kafka_transactions", 4_000)
     other = Till(till.feed, "other")

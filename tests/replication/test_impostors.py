@@ -70,7 +70,7 @@ async def start(places: dict[str, tuple[str, int]], folder: Path) -> AsyncIterat
         await node.close()
 
 
-async def test_nodes_of_one_ca_speak_with_each_other(start: Start) -> None:
+async def test_nodes_with_the_same_ca_communicate(start: Start) -> None:
     n1, n2 = await start("n1"), await start("n2")
     await until(lambda: n1.heard == n1.dialled == {"n2"}, "n1 to hear and dial n2")
     await until(lambda: n2.heard == n2.dialled == {"n1"}, "n2 to hear and dial n1")
@@ -109,7 +109,7 @@ def impostor(request: pytest.FixtureRequest, folder: Path) -> TlsFiles | None:
     return sign(folder, "impostor", common_name, names)
 
 
-async def test_who_has_no_certificate_of_a_node_is_not_heard_as_that_node(
+async def test_peer_without_a_node_certificate_cannot_act_as_that_node(
     start: Start, places: dict[str, tuple[str, int]], impostor: TlsFiles | None
 ) -> None:
     n1 = await start("n1")
@@ -128,7 +128,7 @@ async def test_who_has_no_certificate_of_a_node_is_not_heard_as_that_node(
     assert n1.heard == set()
 
 
-async def test_what_has_no_certificate_of_a_node_is_not_told_anything(
+async def test_peer_without_a_node_certificate_is_sent_nothing(
     start: Start,
     places: dict[str, tuple[str, int]],
     impostor: TlsFiles | None,

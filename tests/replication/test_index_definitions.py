@@ -48,7 +48,7 @@ def test_another_definition_is_another_index(applied: Applied) -> None:
     assert applied(create("i"))[0].id == 4
 
 
-def test_who_comes_second_replaces_no_index_on_something_else(applied: Applied) -> None:
+def test_concurrent_create_does_not_replace_an_index_on_another_source(applied: Applied) -> None:
     """Two programs may ask at the same time: the log decides. Below level 6 it did not."""
     applied(create("i"))
     other = msgspec.structs.replace(create("i", "header:h"), replaces=False)
@@ -60,7 +60,7 @@ def test_who_comes_second_replaces_no_index_on_something_else(applied: Applied) 
     assert applied(other)[0].on == "header:h"
 
 
-def test_what_cannot_be_is_refused(applied: Applied) -> None:
+def test_invalid_index_definition_is_refused(applied: Applied) -> None:
     assert isinstance(applied(create("i", stream="t")), UnknownStream)
     assert isinstance(applied(DropIndex("t", "i", 1)), UnknownStream)
     assert isinstance(applied(DropIndex("s", "i", 1)), UnknownIndex)
@@ -72,14 +72,14 @@ def test_what_cannot_be_is_refused(applied: Applied) -> None:
     assert applied(create("i0", "header:h"))[1] is False
 
 
-def test_indexes_go_with_their_stream(applied: Applied) -> None:
+def test_indexes_are_deleted_with_their_stream(applied: Applied) -> None:
     applied(create("i"))
     applied(DeleteStream("s", 1))
     applied(CreateStream("s", {}, 1))
     assert applied.machine.streams["s"].indexes == {}
 
 
-def test_a_checkpoint_keeps_them(applied: Applied) -> None:
+def test_checkpoint_keeps_index_definitions(applied: Applied) -> None:
     applied(create("i"))
     applied(create("j", "value:/a", "bloom"))
     applied(DropIndex("s", "i", 1))
@@ -90,14 +90,14 @@ def test_a_checkpoint_keeps_them(applied: Applied) -> None:
     assert restored(create("k"))[0].id == 3
 
 
-def test_a_checkpoint_without_indexes_is_as_it_always_was(applied: Applied) -> None:
+def test_checkpoint_without_indexes_has_the_old_format(applied: Applied) -> None:
     sections = list(snapshot.Snapshot(applied.machine).sections({1: LogState()}))
     decoded = [snapshot.decode_section(section) for section in sections]
     assert not any(isinstance(section, snapshot.IndexRows) for section in decoded)
 
 
 @pytest.mark.parametrize("position", [7, Hit(b"\5abc\0\0", 2**62)])
-def test_a_cursor_comes_back_as_it_was(position: int | Hit) -> None:
+def test_cursor_round_trips(position: int | Hit) -> None:
     cursor = unpack_cursor(pack_cursor(1, 2, b"digest", 3, position))
     assert (cursor.stream_id, cursor.index_id, cursor.applied_index) == (1, 2, 3)
     assert (cursor.hit or cursor.offset) == position
@@ -105,6 +105,6 @@ def test_a_cursor_comes_back_as_it_was(position: int | Hit) -> None:
 
 @settings(max_examples=200)
 @given(st.one_of(st.text(max_size=30), st.text("lwEBAcQIAgMHwA", max_size=40)))
-def test_any_other_text_is_no_cursor(text: str) -> None:
+def test_invalid_cursor_is_refused(text: str) -> None:
     with pytest.raises(BadSearch):
         unpack_cursor(text)

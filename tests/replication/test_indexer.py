@@ -67,14 +67,14 @@ def test_runs_are_merged_in_parts(count: int, monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.parametrize("length", [10, 1000, 2000])
-def test_parts_of_short_runs_are_alike(length: int) -> None:
+def test_merge_parts_of_short_runs_are_bounded(length: int) -> None:
     """LMDB keeps the pages of its largest transaction: one with half of the entries cost 300 MB."""
     rng = Random(length)
     runs = [sorted(rng.randbytes(8) for _ in range(length)) for _ in range(300_000 // length)]
     assert max(len(part) for part, _ in in_parts(runs)) <= 2 * PART_ENTRIES
 
 
-def test_it_follows_what_is_appended(node: Indexed) -> None:
+def test_indexer_follows_appends(node: Indexed) -> None:
     fill(node, 20)
     node.define("i", "btree", "key")
     node.settle()
@@ -87,7 +87,7 @@ def test_it_follows_what_is_appended(node: Indexed) -> None:
     assert entries(node) == 25
 
 
-def test_a_folder_that_cannot_be_looked_at_is_looked_at_again(
+def test_unreadable_index_folder_is_retried(
     node: Indexed, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Too many open files, say: the node serves all the same."""
@@ -107,7 +107,7 @@ def test_a_folder_that_cannot_be_looked_at_is_looked_at_again(
     assert entries(node) == 20
 
 
-def test_what_was_built_is_not_built_again(node: Indexed) -> None:
+def test_built_index_is_not_rebuilt(node: Indexed) -> None:
     fill(node, 20)
     node.define("i", "btree", "key")
     node.settle()
@@ -119,7 +119,7 @@ def test_what_was_built_is_not_built_again(node: Indexed) -> None:
     assert entries(node) == 23
 
 
-def test_a_tree_of_other_records_is_not_believed(
+def test_tree_built_from_other_records_is_not_trusted(
     node: Indexed, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A cluster that lost what was committed has others at the same offsets."""
@@ -144,7 +144,7 @@ def test_a_tree_of_other_records_is_not_believed(
     assert sum("rebuilding unusable index" in record.message for record in caplog.records) == 2
 
 
-def test_a_short_disk_stops_it_until_there_is_room(node: Indexed) -> None:
+def test_indexer_pauses_while_disk_space_is_low(node: Indexed) -> None:
     node.is_short = True
     fill(node, 20)
     node.define("i", "btree", "key")
@@ -175,7 +175,7 @@ def test_a_full_disk_is_waited_out(
     assert entries(node) == 20
 
 
-def test_files_of_what_is_gone_are_removed(node: Indexed, tmp_path: Path) -> None:
+def test_obsolete_index_files_are_removed(node: Indexed, tmp_path: Path) -> None:
     fill(node, 20)
     node.define("i", "btree", "key")
     node.define("j", "bloom", "header:h")

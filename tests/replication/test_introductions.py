@@ -26,7 +26,7 @@ def hello(node: str, members_index: int) -> Hello:
     return Hello(PROTOCOL, node, None, None, "", (node, 0), members_index, "n1")
 
 
-def test_a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(members: Members) -> None:
+def test_leader_omitted_only_by_an_uncommitted_member_list_is_accepted(members: Members) -> None:
     """It would overwrite that list, and cannot if it is turned away."""
     members.hear("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 2), members) is None
@@ -36,18 +36,18 @@ def test_a_leader_is_heard_that_only_an_uncommitted_list_leaves_out(members: Mem
     assert members.changes > before, "its open connections would stay"
 
 
-def test_who_was_removed_is_turned_away_before_that_is_applied(members: Members) -> None:
+def test_removed_node_is_rejected_before_the_removal_is_applied(members: Members) -> None:
     """A node that has just started does not know yet what is committed."""
     refusal = why_refused(hello("n0", 2), members)
     assert refusal is not None
     assert refusal.is_stranger
 
 
-def test_a_stranger_is_turned_away(members: Members) -> None:
+def test_unknown_node_is_rejected(members: Members) -> None:
     assert why_refused(hello("n9", 2), members) is not None
 
 
-def test_who_does_not_know_the_clusters_feature_level_is_told_so(members: Members) -> None:
+def test_node_without_the_cluster_feature_level_gets_an_error(members: Members) -> None:
     members.feature_level = 2
     refusal = why_refused(hello("n2", 2), members)
     assert refusal is not None
@@ -55,13 +55,13 @@ def test_who_does_not_know_the_clusters_feature_level_is_told_so(members: Member
     assert why_refused(msgspec.structs.replace(hello("n2", 2), level=2), members) is None
 
 
-def test_nobody_is_believed_to_be_a_member_by_its_own_word(members: Members) -> None:
+def test_node_cannot_vouch_for_its_own_membership(members: Members) -> None:
     refusal = why_refused(hello("n9", 8), members)
     assert refusal is not None
     assert not refusal.is_stranger, "it may be one: this node's list is older"
 
 
-def test_who_is_a_member_by_the_word_of_another_one_is_heard(members: Members) -> None:
+def test_node_vouched_for_by_another_member_is_accepted(members: Members) -> None:
     members.hear("n2", 8, ("n1", "n2", "n9"))
     assert why_refused(hello("n9", 8), members) is None
     members.add(9, ALL)
@@ -69,20 +69,20 @@ def test_who_is_a_member_by_the_word_of_another_one_is_heard(members: Members) -
     assert why_refused(hello("n9", 10), members) is not None, "this node's own list is newer"
 
 
-def test_an_older_list_brings_nobody_back(members: Members) -> None:
+def test_older_member_list_restores_no_removed_node(members: Members) -> None:
     members.settle(7)
     members.hear("n2", 2, ("n0", "n1", "n2"))
     assert why_refused(hello("n0", 8), members) is not None
 
 
-def test_who_has_no_leader_hears_a_node_it_does_not_know(members: Members) -> None:
+def test_leaderless_node_accepts_an_unknown_node(members: Members) -> None:
     """All that it knew may have been replaced while it was away."""
     members.is_leaderless = True
     assert why_refused(hello("n9", 8), members) is None
     assert why_refused(hello("n9", 6), members) is not None
 
 
-def test_who_has_no_leader_does_not_hear_who_was_removed(members: Members) -> None:
+def test_leaderless_node_rejects_a_removed_node(members: Members) -> None:
     members.is_leaderless = True
     members.settle(7)
     assert why_refused(hello("n0", 8), members) is not None

@@ -97,7 +97,7 @@ def test_a_silent_workers_records_go_to_others(feed: JobFeed) -> None:
     assert feed.done(again.lease, 0, 1).offset == 3
 
 
-def test_nobody_is_said_to_have_what_a_silent_worker_had(feed: JobFeed) -> None:
+def test_expired_job_has_no_taken_time(feed: JobFeed) -> None:
     feed.take(1, ttl_ms=1000)
     queue = feed.machine.groups.jobs.find("g", "s")
     assert queue is not None
@@ -115,7 +115,7 @@ def test_a_leader_whose_clock_shows_a_time_before_1970_leaves_a_checkpoint() -> 
     assert saved(feed.copy().machine) == saved(feed.machine)
 
 
-def test_who_keeps_records_has_them_for_longer(feed: JobFeed) -> None:
+def test_renewal_extends_the_job_lease(feed: JobFeed) -> None:
     taken = feed.take(2)
     feed.take(RECORDS, ttl_ms=60_000)
     feed.now += 900
@@ -125,7 +125,7 @@ def test_who_keeps_records_has_them_for_longer(feed: JobFeed) -> None:
     assert feed.work(kept=[LeasedJobs(taken.lease or 0, [0, 1])]).lost == [1]
 
 
-def test_one_that_is_done_is_not_lost_if_its_worker_asked_for_more_time_meanwhile(
+def test_completed_job_is_not_lost_after_a_concurrent_renewal(
     feed: JobFeed,
 ) -> None:
     taken = feed.take(1)
@@ -133,7 +133,7 @@ def test_one_that_is_done_is_not_lost_if_its_worker_asked_for_more_time_meanwhil
     assert feed.work(kept=[LeasedJobs(taken.lease or 0, [0])]).lost == []
 
 
-def test_what_is_given_back_comes_later_and_counts_if_it_was_tried(feed: JobFeed) -> None:
+def test_returned_job_is_redelivered_later_and_counts_only_if_attempted(feed: JobFeed) -> None:
     taken = feed.take(RECORDS)
     feed.back(taken.lease, 0, delay_ms=500)
     feed.back(taken.lease, 1, tried=False)
@@ -143,7 +143,7 @@ def test_what_is_given_back_comes_later_and_counts_if_it_was_tried(feed: JobFeed
     assert feed.done(taken.lease, 0).lost == [0]
 
 
-def test_only_what_was_begun_was_tried(feed: JobFeed) -> None:
+def test_only_started_jobs_count_as_attempted(feed: JobFeed) -> None:
     taken = feed.work(take=RECORDS, is_ahead=True)
     assert taken.suspects == []
     feed.done(taken.lease, *range(3, RECORDS))
@@ -161,7 +161,7 @@ def test_only_what_was_begun_was_tried(feed: JobFeed) -> None:
     assert (feed.take(1).suspects, feed.take(1).jobs) == ([], [])
 
 
-def test_before_feature_level_6_all_that_a_silent_worker_had_was_tried() -> None:
+def test_below_level_6_all_jobs_of_a_silent_worker_count_as_attempted() -> None:
     feed = JobFeed(level=5)
     feed.append(b"a", b"b")
     feed.offer(0, 0)
@@ -197,7 +197,7 @@ def test_a_delayed_record_comes_when_its_time_has_come() -> None:
     assert feed.take(1).jobs == [(0, 1)]
 
 
-def test_what_is_offered_twice_is_taken_in_once_and_nothing_is_left_out(feed: JobFeed) -> None:
+def test_overlapping_offers_add_each_job_once_without_gaps(feed: JobFeed) -> None:
     feed.append(b"a", b"b", b"c")
     assert feed.offer(0, start=12) == RECORDS  # those before it never came
     assert feed.offer(0, 0, 0, start=9) == 12
@@ -205,9 +205,7 @@ def test_what_is_offered_twice_is_taken_in_once_and_nothing_is_left_out(feed: Jo
     assert len(feed.take(100).jobs) == 13
 
 
-def test_there_are_only_so_many_open_records(
-    feed: JobFeed, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_open_jobs_are_limited(feed: JobFeed, monkeypatch: pytest.MonkeyPatch) -> None:
     lower(monkeypatch, "open_jobs", 12)
     feed.append(*[b"x"] * 5)
     assert feed.offer(*[0] * 5, start=10) == 12
@@ -217,7 +215,7 @@ def test_there_are_only_so_many_open_records(
     assert feed.offer(*[0] * 3, start=12) == 13
 
 
-def test_no_group_takes_the_room_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_group_uses_the_job_capacity_of_others(monkeypatch: pytest.MonkeyPatch) -> None:
     lower(monkeypatch, "open_jobs_in_all", 12)
     monkeypatch.setattr(jobs, "OPEN_SHARE", 2)
     feed = JobFeed()
@@ -228,7 +226,7 @@ def test_no_group_takes_the_room_of_others(monkeypatch: pytest.MonkeyPatch) -> N
     assert feed(OfferJobs("other", "s", number, 0, 20, rows, feed.now)) == 2
 
 
-def test_trimmed_records_are_no_jobs_any_more(feed: JobFeed) -> None:
+def test_trimmed_records_are_no_longer_jobs(feed: JobFeed) -> None:
     taken = feed.take(2)
     feed(TrimStream("s", 4, feed.now))
     assert feed.take(1).jobs == [(4, 1)]
@@ -236,7 +234,7 @@ def test_trimmed_records_are_no_jobs_any_more(feed: JobFeed) -> None:
     assert feed.done(taken.lease, 0, 1).lost == []
 
 
-def test_a_commit_begins_anew_unless_a_worker_has_records(feed: JobFeed) -> None:
+def test_commit_resets_the_queue_unless_a_worker_holds_jobs(feed: JobFeed) -> None:
     taken = feed.take(2)
     for refused in (feed.commit(0), feed.acquire("c"), feed(DeleteGroup("g", feed.now))):
         assert isinstance(refused, LeaseLost)
@@ -263,7 +261,7 @@ def test_a_consumer_with_a_lease_keeps_workers_out() -> None:
     assert feed.take().jobs == [(0, 1)]
 
 
-def test_jobs_go_with_their_stream(feed: JobFeed) -> None:
+def test_jobs_are_deleted_with_their_stream(feed: JobFeed) -> None:
     number = feed.machine.streams["s"].id
     feed.take(2)
     feed(DeleteStream("s", feed.now))
@@ -274,7 +272,7 @@ def test_jobs_go_with_their_stream(feed: JobFeed) -> None:
     assert isinstance(feed(offer), StreamReplaced)
 
 
-def test_lag_is_what_is_due_and_nobody_has(feed: JobFeed) -> None:
+def test_lag_counts_due_and_unassigned_jobs(feed: JobFeed) -> None:
     def seen() -> tuple[int, JobCounts | None]:
         groups, stream = feed.machine.groups, feed.machine.streams["s"]
         found = describe(groups, "g", stream, groups.find("g", "s"), feed.now, 0)
@@ -299,7 +297,7 @@ def test_lag_is_what_is_due_and_nobody_has(feed: JobFeed) -> None:
     assert seen() == (6, JobCounts(3, 0, 1, 2))  # also before anything is applied
 
 
-def test_there_are_only_so_many_positions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_group_positions_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     lower(monkeypatch, "positions", 1)
     feed = JobFeed()
     feed.append(b"a")
@@ -307,7 +305,7 @@ def test_there_are_only_so_many_positions(monkeypatch: pytest.MonkeyPatch) -> No
     assert isinstance(feed.take(), LimitReached)
 
 
-def test_what_follows_from_a_record_is_written_as_it_is_done_or_not_at_all(feed: JobFeed) -> None:
+def test_job_output_is_atomic_with_its_completion(feed: JobFeed) -> None:
     taken = feed.take(2)
     lease = taken.lease or 0
 
@@ -323,7 +321,7 @@ def test_what_follows_from_a_record_is_written_as_it_is_done_or_not_at_all(feed:
     assert feed.machine.streams["t"].next_offset == 1
 
 
-def test_a_record_is_not_done_where_the_same_transaction_begins_anew(feed: JobFeed) -> None:
+def test_transaction_cannot_both_complete_a_job_and_reset_its_queue(feed: JobFeed) -> None:
     taken = feed.take(2, ttl_ms=10)
     feed.now += 10  # nobody else has them, so a commit may go over them
     commit = CommitOffset("g", "s", 0, None, feed.now)
@@ -359,7 +357,7 @@ def random_step(rng: Random, taken: TakenJobs | None, read_to: int) -> Callable[
     return pass_time
 
 
-def test_a_checkpoint_has_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_has_the_full_job_state(monkeypatch: pytest.MonkeyPatch) -> None:
     """Whatever workers do, a node that starts from a checkpoint goes on as the others do."""
     monkeypatch.setattr(jobs, "ROWS_PER_SECTION", 3)
     for seed in range(extent(100, 300)):
@@ -385,7 +383,7 @@ def test_a_checkpoint_has_all_of_it(monkeypatch: pytest.MonkeyPatch) -> None:
                 feed = copy if rng.random() < 0.5 else feed
 
 
-def test_what_is_out_of_date_does_not_pile_up(feed: JobFeed) -> None:
+def test_stale_queue_entries_do_not_accumulate(feed: JobFeed) -> None:
     taken = feed.take(RECORDS, ttl_ms=60_000)
     for _ in range(500):
         feed.work(kept=[LeasedJobs(taken.lease or 0, list(range(RECORDS)))], ttl_ms=60_000)
@@ -394,7 +392,7 @@ def test_what_is_out_of_date_does_not_pile_up(feed: JobFeed) -> None:
     assert queue._later_count + len(queue._free) <= jobs.ROWS_PER_SECTION + 3 * RECORDS
 
 
-def test_a_long_line_of_one_key_is_trimmed_from_its_head() -> None:
+def test_long_queue_of_one_key_is_trimmed_from_its_head() -> None:
     """Taking the head off a list moves all the rest: seconds for 200,000 jobs, inside of apply."""
     feed = JobFeed()
     feed.append(*[b"x"] * 200)
@@ -405,7 +403,7 @@ def test_a_long_line_of_one_key_is_trimmed_from_its_head() -> None:
     assert feed.take(5).jobs == [(150, 1)]
 
 
-def test_a_long_backlog_is_not_counted_for_every_question(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_backlog_is_not_recounted_for_every_query(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(job_queue, "COUNTED_AT_ONCE", 5)
     monkeypatch.setattr(job_queue, "COUNTED_PER_MS", 1)
     feed = JobFeed()

@@ -78,7 +78,7 @@ def test_kafkas_sequence_counts_records(applied: Applied) -> None:
     assert isinstance(send(applied, (producer, epoch, 0), 3), OutOfOrderSequence)
 
 
-def test_it_begins_anew_behind_the_last_number(applied: Applied) -> None:
+def test_sequence_wraps_around_after_the_maximum(applied: Applied) -> None:
     producer, epoch = register(applied)
     send(applied, (producer, epoch, 0))
     last = 2**31 - 2
@@ -100,7 +100,7 @@ def test_a_producer_takes_its_next_epoch_in_one_stream_earlier_than_in_another(
     assert send(applied, (producer, epoch, 2), stream="t").first_offset == 2
 
 
-def test_a_forgotten_producer_is_told_so_and_goes_on_with_its_next_epoch(applied: Applied) -> None:
+def test_evicted_producer_gets_an_error_and_continues_with_its_next_epoch(applied: Applied) -> None:
     applied.machine.set_feature_level(5)
     producer, epoch = register(applied)
     del applied.machine.producers._producers[producer]
@@ -109,7 +109,7 @@ def test_a_forgotten_producer_is_told_so_and_goes_on_with_its_next_epoch(applied
     assert send(applied, (producer, epoch + 1, 0)).first_offset == 0
 
 
-def test_an_unknown_producer_begins_anywhere_and_is_held_to_it(applied: Applied) -> None:
+def test_unknown_producer_may_start_at_any_sequence_then_must_follow_it(applied: Applied) -> None:
     stranger = 2**63 - 1
     assert send(applied, (stranger, 0, 40), 2).first_offset == 0
     assert send(applied, (stranger, 0, 40), 2).duplicate
@@ -118,7 +118,7 @@ def test_an_unknown_producer_begins_anywhere_and_is_held_to_it(applied: Applied)
     assert register(applied) == (1, 0)
 
 
-def test_an_id_that_a_stranger_uses_is_given_to_nobody(applied: Applied) -> None:
+def test_producer_id_in_use_by_an_unknown_client_is_not_assigned(applied: Applied) -> None:
     producer, _ = register(applied, is_kafka=True)
     send(applied, (producer + 1, 0, 40))
     assert register(applied, is_kafka=True) == (producer + 2, 0)
@@ -128,7 +128,7 @@ def test_nothing_overtakes_a_new_producers_first_batch(applied: Applied) -> None
     assert isinstance(send(applied, (*register(applied, is_kafka=True), 3)), OutOfOrderSequence)
 
 
-def test_a_producer_counts_on_in_a_stream_made_anew(applied: Applied) -> None:
+def test_producer_sequence_continues_in_a_recreated_stream(applied: Applied) -> None:
     holder = register(applied, is_kafka=True)
     for stream in ("s", "t"):
         send(applied, (*holder, 0), 2, stream)
@@ -221,7 +221,7 @@ def test_a_transaction_is_committed_once(applied: Applied) -> None:
     assert isinstance(applied(MarkTransaction(producer, False, 0)), TransactionEnded)
 
 
-def test_one_that_is_aborted_or_fenced_is_never_committed(applied: Applied) -> None:
+def test_aborted_or_fenced_transaction_is_never_committed(applied: Applied) -> None:
     producer = register(applied, "till")
     applied(MarkTransaction(producer, True, 0))
     for _ in range(2):
@@ -255,7 +255,7 @@ def test_partitions_are_made_altered_and_deleted_together(applied: Applied) -> N
     assert list(streams) == ["s", "t"]
 
 
-def test_a_committed_offset_keeps_what_came_with_it(applied: Applied) -> None:
+def test_committed_offset_keeps_its_metadata(applied: Applied) -> None:
     applied(CommitOffset("g", "s", 0, None, 0, None, "a note", 7))
     position = applied.machine.groups.find("g", "s")
     assert (position.metadata, position.leader_epoch) == ("a note", 7)
@@ -270,7 +270,7 @@ def test_kafkas_clients_may_be_ahead_of_the_end(applied: Applied) -> None:
     assert applied.machine.groups.lag_max(applied.machine.streams, 0) == 0
 
 
-def test_a_checkpoint_has_all_of_it(applied: Applied) -> None:
+def test_checkpoint_has_the_full_kafka_state(applied: Applied) -> None:
     producer = register(applied, "till", held=None)
     producer = register(applied, "till", held=producer)
     applied(MarkTransaction(producer, True, 0))

@@ -20,7 +20,7 @@ def used(applied: Applied) -> dict[str, tuple[int, dict[str, str]]]:
     return {each.name: (each.used, each.owner) for each in uses(applied.machine)}
 
 
-def test_a_stream_full_of_groups_hurts_no_other(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stream_at_its_group_limit_does_not_affect_others(monkeypatch: pytest.MonkeyPatch) -> None:
     lower(monkeypatch, "positions", 3)
     feed = GroupFeed()
     for name in ("a", "b", "c"):
@@ -64,7 +64,7 @@ def test_below_feature_level_6_there_is_one_limit_for_all_streams() -> None:
     assert copy.commit(0, group="new").offset == 0
 
 
-def test_a_producer_with_too_many_streams_is_told_what_helps_it(
+def test_producer_over_the_stream_limit_gets_the_remedy(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lower(monkeypatch, "producer_streams", 1)
@@ -78,7 +78,7 @@ def test_a_producer_with_too_many_streams_is_told_what_helps_it(
     assert "1 streams to which producer 1 appends" in refused.detail
 
 
-def test_with_too_many_streams_in_all_the_idlest_producer_is_forgotten(
+def test_idlest_producer_is_evicted_at_the_total_stream_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lower(monkeypatch, "producer_streams_in_all", 3)
@@ -96,7 +96,7 @@ def test_with_too_many_streams_in_all_the_idlest_producer_is_forgotten(
 
 
 @given(st.lists(st.tuples(st.sampled_from("abcdef"), st.none() | st.integers(0, 9))))
-def test_the_hindmost_group_is_known_whatever_the_others_do(
+def test_most_lagging_group_is_tracked_regardless_of_the_others(
     steps: list[tuple[str, int | None]],
 ) -> None:
     hindmost, positions = LowestOffset(), dict[str, Position]()

@@ -30,7 +30,7 @@ def applied() -> Applied:
     return applied
 
 
-def test_a_stamp_far_ahead_forgets_nothing(applied: Applied) -> None:
+def test_far_future_timestamp_expires_nothing(applied: Applied) -> None:
     appended = applied.append(b"a", key="k")
     producer, epoch = applied(RegisterProducer(None, applied.now))
     applied.append(b"b", producer=(producer, epoch, 0))
@@ -44,7 +44,7 @@ def test_a_stamp_far_ahead_forgets_nothing(applied: Applied) -> None:
     assert applied.append(b"d", key="new").duplicate
 
 
-def test_a_stamp_that_was_far_ahead_does_not_hold_up_the_next(applied: Applied) -> None:
+def test_far_future_timestamp_does_not_block_the_next(applied: Applied) -> None:
     first = applied.append(b"a").timestamp
     assert applied.append(b"b", timestamp=first - STEP_BACK_MS_MAX).timestamp == first
     assert applied.append(b"c", timestamp=first + DAY_MS).timestamp == first + DAY_MS
@@ -57,7 +57,7 @@ def test_time_does_not_go_back(applied: Applied) -> None:
     assert applied.machine.log_time == applied.now + 10
 
 
-def test_what_was_dated_ahead_happened_when_time_began_to_be_told() -> None:
+def test_future_dated_entries_are_clamped_to_the_start_of_log_time() -> None:
     applied = Applied(level=FIRST_LEVEL)
     applied(CreateStream("s", {}, applied.now))
     ahead = applied.now + 400 * DAY_MS

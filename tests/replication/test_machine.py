@@ -90,7 +90,7 @@ def test_a_record_over_the_streams_limit_is_refused(applied: Applied) -> None:
     assert applied.append(b"x" * 100).first_offset == 0
 
 
-def test_a_repeated_key_answers_the_first_receipt(applied: Applied) -> None:
+def test_repeated_key_returns_the_original_receipt(applied: Applied) -> None:
     first = applied.append(b"a", key="k")
     applied.append(b"other")
     repeat = applied.append(b"a", key="k")
@@ -99,7 +99,7 @@ def test_a_repeated_key_answers_the_first_receipt(applied: Applied) -> None:
     assert applied.machine.streams["s"].next_offset == 2
 
 
-def test_a_repeat_is_recognised_before_its_condition_is_judged(applied: Applied) -> None:
+def test_duplicate_is_detected_before_its_condition_is_checked(applied: Applied) -> None:
     applied.append(b"a", key="k", if_offset=0)
     assert applied.append(b"a", key="k", if_offset=0).duplicate
 
@@ -145,7 +145,7 @@ def test_a_sequence_used_for_other_records_is_a_conflict(applied: Applied) -> No
     assert isinstance(applied.append(b"b", producer=(producer, epoch, 0)), IdempotencyConflict)
 
 
-def test_a_repeat_older_than_the_window_is_never_appended_again(applied: Applied) -> None:
+def test_duplicate_older_than_the_window_is_never_appended_again(applied: Applied) -> None:
     producer, epoch = applied(RegisterProducer(None, applied.now))
     for sequence in range(WINDOW_BATCHES + 1):
         applied.append(b"%d" % sequence, producer=(producer, epoch, sequence))
@@ -173,7 +173,7 @@ def test_a_forgotten_producer_may_not_go_on(applied: Applied) -> None:
         assert isinstance(expired, ProducerExpired)
 
 
-def test_an_id_nobody_was_given_may_begin_and_is_never_given_out(applied: Applied) -> None:
+def test_unassigned_producer_id_is_accepted_and_never_assigned_later(applied: Applied) -> None:
     assert applied.append(b"a", producer=(7, 0, 0)).first_offset == 0
     assert applied.append(b"a", producer=(7, 0, 0)).duplicate
     given, _ = applied(RegisterProducer(None, applied.now))
@@ -188,7 +188,7 @@ def test_creating_a_stream_again_needs_the_same_config(applied: Applied) -> None
     assert isinstance(applied(CreateStream("s", {}, applied.now)), StreamExists)
 
 
-def test_a_deleted_streams_successor_begins_anew(applied: Applied) -> None:
+def test_recreated_stream_starts_fresh(applied: Applied) -> None:
     producer, epoch = applied(RegisterProducer(None, applied.now))
     applied.append(b"a", producer=(producer, epoch, 0), key=None)
     assert applied(DeleteStream("s", applied.now)) is None
@@ -210,7 +210,7 @@ def test_a_cluster_begins_at_the_first_feature_level_and_only_rises() -> None:
     assert applied.machine.feature_level == 2
 
 
-def test_a_feature_level_that_this_build_does_not_know_is_no_entry() -> None:
+def test_unknown_feature_level_is_an_invalid_entry() -> None:
     with pytest.raises(BadEntry):
         Applied()(RaiseLevel(NEWEST_LEVEL + 1, 1))
 
@@ -232,7 +232,7 @@ def test_each_batch_carries_the_digest_of_the_one_before(applied: Applied) -> No
         assert after.chain == before.digest()
 
 
-def test_a_snapshot_restores_everything_apply_decides_by(applied: Applied) -> None:
+def test_snapshot_restores_all_state_that_apply_uses(applied: Applied) -> None:
     producer, epoch = applied(RegisterProducer("p", applied.now))
     applied.append(b"a", producer=(producer, epoch, 0))
     applied.append(b"b", key="k")

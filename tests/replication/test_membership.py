@@ -64,7 +64,9 @@ def wipe(cluster: Cluster, name: str) -> None:
     shutil.rmtree(cluster.folder_of(name))
 
 
-async def test_a_learner_gets_everything_and_counts_for_nothing(make_cluster: MakeCluster) -> None:
+async def test_learner_replicates_everything_but_does_not_count_for_quorum(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster(timing=FAST)
     await cluster.append(b"before")
     await cluster.start_new("n4")
@@ -97,7 +99,7 @@ async def test_a_learner_is_promoted_once_it_has_caught_up(make_cluster: MakeClu
     await cluster.append(b"from n4")
 
 
-async def test_a_voter_that_never_comes_is_no_voter(make_cluster: MakeCluster) -> None:
+async def test_absent_node_never_becomes_a_voter(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     cluster.addresses["n4"] = ("127.0.0.1", free_ports(1)[0])
     with pytest.raises(OutcomeUnknown):
@@ -141,7 +143,7 @@ async def test_a_removed_follower_says_so_and_disturbs_nobody(make_cluster: Make
         await remove(cluster, away)
 
 
-async def test_the_leader_gives_way_before_it_is_removed(make_cluster: MakeCluster) -> None:
+async def test_leader_steps_down_before_it_is_removed(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
     with pytest.raises(NotLeader) as answered:
@@ -190,7 +192,7 @@ async def test_a_dead_node_is_replaced(make_cluster: MakeCluster) -> None:
     assert await cluster.values("n4") == [b"a", b"b"]
 
 
-async def test_nobody_is_removed_whom_the_majority_needs(make_cluster: MakeCluster) -> None:
+async def test_node_needed_for_the_majority_is_not_removed(make_cluster: MakeCluster) -> None:
     timing = dataclasses.replace(PATIENT, check_quorum_s=1.5)
     cluster = await make_cluster(timing=timing)
     leader = await cluster.leader()
@@ -221,7 +223,7 @@ async def test_a_node_moves_to_another_address(make_cluster: MakeCluster) -> Non
     assert await cluster.values(name) == [b"x"]
 
 
-async def test_a_cluster_whose_addresses_all_changed_finds_itself(
+async def test_cluster_reforms_after_all_addresses_change(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster()
@@ -331,7 +333,7 @@ async def test_all_restart_with_the_members_that_the_log_knows(
     assert await cluster.values("n4") == [b"a", b"b"]
 
 
-async def test_a_node_that_slept_through_everything_finds_its_cluster(
+async def test_long_absent_node_finds_its_cluster(
     make_cluster: MakeCluster,
 ) -> None:
     """It comes back knowing only nodes that are gone but one, and a stranger leads."""
@@ -351,7 +353,7 @@ async def test_a_node_that_slept_through_everything_finds_its_cluster(
     assert await cluster.values(sleeper) == [b"a"]
 
 
-async def test_nodes_that_slept_together_find_their_cluster(
+async def test_nodes_absent_together_find_their_cluster(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They hear each other, and know nobody else who is still there."""
@@ -373,7 +375,7 @@ async def test_nodes_that_slept_together_find_their_cluster(
     assert await cluster.values(voter) == await cluster.values("n4") == [b"a"]
 
 
-async def test_a_node_keeps_its_cluster(make_cluster: MakeCluster) -> None:
+async def test_node_never_joins_another_cluster(make_cluster: MakeCluster) -> None:
     """A node that knows its cluster is not heard by another one, nor hears it."""
     cluster = await make_cluster(1)
     await cluster.start_new("n2")

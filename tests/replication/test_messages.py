@@ -36,7 +36,7 @@ def pack(*fields: Any) -> bytes:
         SnapshotRead(1, 2**63 - 1, None, 0, 5, 6),
     ],
 )
-def test_what_was_said_is_heard(message: Message) -> None:
+def test_peer_messages_round_trip(message: Message) -> None:
     assert decoded(encode_frame(message)[1]) == message
 
 
@@ -57,6 +57,6 @@ def test_a_text_that_is_not_utf_8_is_a_bad_frame() -> None:
         pack(0, 2, "b", None, None, "beef", ["127.0.0.1", 65_536], 0, "a"),
     ],
 )
-def test_a_number_that_no_log_and_no_file_can_have_is_a_bad_frame(body: bytes) -> None:
+def test_out_of_range_number_is_a_bad_frame(body: bytes) -> None:
     with pytest.raises(BadFrame):
         decoded(body)

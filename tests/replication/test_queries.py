@@ -83,7 +83,7 @@ def define_all(node: Indexed) -> None:
 
 
 @pytest.mark.parametrize("seed", range(extent(12, 200)))
-def test_queries_agree_with_a_list(node: Indexed, seed: int, monkeypatch) -> None:
+def test_queries_match_a_reference_list(node: Indexed, seed: int, monkeypatch) -> None:
     rng = Random(seed)
     monkeypatch.setattr(search, "VISITS_MAX", rng.choice((1, 5, 1_000)))
     monkeypatch.setattr(tree_content, "COMMIT_S", rng.choice((1, 20)))
@@ -123,7 +123,7 @@ def test_queries_agree_with_a_list(node: Indexed, seed: int, monkeypatch) -> Non
         assert node.first_match(items, after) == next(iter(expected), None)
 
 
-def test_a_condition_reads_no_record_but_the_one_in_its_way(node: Counting, monkeypatch) -> None:
+def test_condition_reads_only_the_conflicting_record(node: Counting, monkeypatch) -> None:
     define_all(node)
     for number in range(30):
         node.append(*[event("E", ["all", f"half{n % 2}", f"own{number}.{n}"]) for n in range(20)])

@@ -35,7 +35,7 @@ def offsets(batches: list[Batch] | None) -> list[int] | None:
     return None if batches is None else [batch.base_offset for batch in batches]
 
 
-def test_what_was_read_is_found_across_reads_that_follow_each_other():
+def test_cached_reads_span_consecutive_file_reads():
     recent = Recent(100 * READ)
     recent.keep(STREAM, [make(0), make(1)], recent.swaps)
     recent.keep(STREAM, [make(2), make(3)], recent.swaps)
@@ -44,14 +44,14 @@ def test_what_was_read_is_found_across_reads_that_follow_each_other():
     assert recent.read(STREAM + 1, 0, SIZE) is None
 
 
-def test_a_short_rest_is_left_to_the_file():
+def test_short_cached_remainder_falls_back_to_the_file():
     recent = Recent(100 * READ)
     recent.keep(STREAM, [make(0), make(1)], recent.swaps)
     assert recent.read(STREAM, 1, 10 * SIZE) is None
     assert offsets(recent.read(STREAM, 1, SIZE)) == [1]
 
 
-def test_what_was_read_is_filled_up_with_the_newest_as_far_as_there_is_room():
+def test_cached_read_is_extended_with_the_newest_batches_up_to_its_limit():
     recent = Recent(100 * READ)
     read = [make(0), make(1)]
     assert recent.filled(STREAM, read, 100 * SIZE) == read
@@ -73,7 +73,7 @@ def test_a_batch_is_found_by_any_of_its_offsets():
     assert recent.read(STREAM, 9, 1) is None
 
 
-def test_what_was_used_longest_ago_goes_first():
+def test_least_recently_used_batch_is_evicted_first():
     recent = Recent(16 * READ)
     for base_offset in range(16):
         recent.keep(STREAM, [make(base_offset)], recent.swaps)
@@ -84,7 +84,7 @@ def test_what_was_used_longest_ago_goes_first():
 
 
 @pytest.mark.parametrize("value_bytes", [20, 1000])
-def test_a_full_cache_takes_the_memory_it_may(value_bytes: int):
+def test_full_cache_uses_its_memory_budget(value_bytes: int):
     room = 1 << 20
     tracemalloc.start()
     try:
@@ -98,7 +98,7 @@ def test_a_full_cache_takes_the_memory_it_may(value_bytes: int):
     assert 0.8 * room < taken < 1.2 * room
 
 
-def test_new_batches_take_the_room_down_to_half():
+def test_new_batches_shrink_the_read_cache_to_half():
     recent = Recent(16 * READ)
     for base_offset in range(16):
         recent.keep(STREAM, [make(base_offset)], recent.swaps)
@@ -116,7 +116,7 @@ def test_new_batches_take_the_room_down_to_half():
     assert found == [False, True, True]
 
 
-def test_what_no_file_holds_is_never_dropped():
+def test_unwritten_batches_are_never_evicted():
     recent = Recent(4 * TAKEN)
     for base_offset in range(10):
         recent.add(STREAM, make(base_offset))
@@ -157,7 +157,7 @@ steps = st.lists(
 
 
 @given(steps)
-def test_memory_answers_what_the_file_would_or_nothing(steps: list[tuple[bool, int, int, int]]):
+def test_cache_returns_the_same_as_the_file_or_misses(steps: list[tuple[bool, int, int, int]]):
     log = [make(base_offset, count=3) for base_offset in range(0, 200, 3)]
     room_for_all = 12 * (log[0].size + OBJECTS_BYTES)
     recent = Recent(room_for_all)
@@ -180,7 +180,7 @@ def test_memory_answers_what_the_file_would_or_nothing(steps: list[tuple[bool, i
         assert recent.size_bytes <= room_for_all
 
 
-def test_what_compaction_replaced_is_read_from_the_file_from_then_on():
+def test_batches_replaced_by_compaction_are_read_from_the_file():
     recent = Recent(100 * READ)
     recent.keep(STREAM, [make(0)], recent.swaps)
     for base_offset in range(1, 9):
@@ -194,7 +194,7 @@ def test_what_compaction_replaced_is_read_from_the_file_from_then_on():
     assert offsets(recent.read(STREAM + 1, 2, SIZE)) == [2]
 
 
-def test_what_was_read_before_a_swap_is_not_kept_after_it():
+def test_batches_read_before_a_swap_are_not_cached_after_it():
     recent = Recent(100 * READ)
     swaps = recent.swaps
     recent.swapped(STREAM, 4)
@@ -202,7 +202,7 @@ def test_what_was_read_before_a_swap_is_not_kept_after_it():
     assert recent.read(STREAM, 0, 1) is None
 
 
-def test_room_is_made_of_what_was_replaced_too():
+def test_replaced_batches_can_be_evicted_too():
     recent = Recent(10 * TAKEN)
     for base_offset in range(10):
         recent.add(STREAM, make(base_offset))

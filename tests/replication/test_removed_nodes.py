@@ -85,7 +85,7 @@ class Thief:
 
 
 @pytest.mark.parametrize("messages", [QUESTIONS, FORGERIES], ids=["questions", "forgeries"])
-async def test_the_key_of_a_removed_node_opens_nothing(
+async def test_key_of_a_removed_node_grants_no_access(
     make_cluster: MakeCluster, tmp_path: Path, messages: tuple[Message, ...]
 ) -> None:
     certified(tmp_path / "certs", "n1", "n2", "n3", "n4")

@@ -90,7 +90,7 @@ async def repaired(cluster: Cluster, right: Sequence[bytes]) -> None:
 
 
 @pytest.mark.parametrize("who", ["leader", "follower"])
-async def test_a_reader_gets_right_bytes_from_rotten_files(
+async def test_reader_gets_correct_bytes_from_corrupt_files(
     make_cluster: MakeCluster, who: str
 ) -> None:
     """Two places in one sealed segment, one right behind the other, and one in the active one."""
@@ -109,7 +109,7 @@ async def test_a_reader_gets_right_bytes_from_rotten_files(
     assert cluster.running[name].status.vitals().measures.repaired_bytes >= 4 * first.size
 
 
-async def test_nodes_that_are_rotten_in_different_places_help_each_other(
+async def test_nodes_with_different_damage_repair_each_other(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await filled(make_cluster, ON_READ)
@@ -122,7 +122,7 @@ async def test_nodes_that_are_rotten_in_different_places_help_each_other(
     await repaired(cluster, right)
 
 
-async def test_the_scrub_finds_what_nobody_reads(make_cluster: MakeCluster) -> None:
+async def test_scrub_finds_damage_in_unread_data(make_cluster: MakeCluster) -> None:
     cluster = await filled(make_cluster, SCRUBBED)
     right = contents(cluster, "n1")
     for number, name in enumerate(cluster.running):
@@ -132,7 +132,7 @@ async def test_the_scrub_finds_what_nobody_reads(make_cluster: MakeCluster) -> N
     assert all(node.status.vitals().measures.scrubbed_bytes for node in cluster.running.values())
 
 
-async def test_where_all_copies_are_rotten_only_that_is_refused_until_one_is_back(
+async def test_range_damaged_on_all_replicas_is_refused_until_a_copy_returns(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await filled(make_cluster, ON_READ)
@@ -159,7 +159,7 @@ async def test_where_all_copies_are_rotten_only_that_is_refused_until_one_is_bac
     assert await cluster.values("n1") == VALUES
 
 
-async def test_what_is_trimmed_need_not_be_mended(make_cluster: MakeCluster) -> None:
+async def test_trimmed_damage_needs_no_repair(make_cluster: MakeCluster) -> None:
     cluster = await filled(make_cluster, SCRUBBED)
     for name in cluster.running:
         flip(stores(cluster, name)[0], 60)
@@ -213,7 +213,7 @@ async def test_a_node_that_finds_damage_at_its_start_starts_and_is_repaired(
     await repaired(cluster, right)
 
 
-async def test_a_snapshot_is_not_taken_from_rotten_bytes(make_cluster: MakeCluster) -> None:
+async def test_snapshot_is_not_taken_from_corrupt_bytes(make_cluster: MakeCluster) -> None:
     """The leader's own bytes are repaired first, from the third node."""
     limits = dataclasses.replace(
         ON_READ,
@@ -244,7 +244,9 @@ async def test_a_snapshot_is_not_taken_from_rotten_bytes(make_cluster: MakeClust
     assert contents(cluster, away) == contents(cluster, leader.id) == right
 
 
-async def test_a_node_alone_cannot_mend_and_says_so_at_once(make_cluster: MakeCluster) -> None:
+async def test_single_node_reports_immediately_that_it_cannot_repair(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster(count=1, limits=ON_READ)
     await cluster.append(b"rotten")
     for _ in range(10):

@@ -85,7 +85,7 @@ async def test_a_new_leader_goes_on_where_the_old_one_stopped(make_cluster: Make
     assert await cluster.values(old.id) == [b"a", b"b"]
 
 
-async def test_all_of_it_survives_a_restart_of_all(make_cluster: MakeCluster) -> None:
+async def test_data_survives_a_full_cluster_restart(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster(limits=SMALL)
     values = [b"%d" % i * 500 for i in range(200)]
     for value in values:
@@ -161,7 +161,7 @@ async def test_leadership_is_handed_to_the_node_asked_for(make_cluster: MakeClus
     assert (await cluster.append(b"a")).first_offset == 0
 
 
-async def test_a_follower_shows_what_its_reader_saw_acknowledged(
+async def test_follower_serves_acknowledged_records_after_waiting_for_the_index(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster()
@@ -193,7 +193,9 @@ async def test_a_reader_at_the_tail_is_woken(make_cluster: MakeCluster) -> None:
         assert [record.value for record in result.batches[0].records()] == [b"new"]
 
 
-async def test_a_read_beyond_the_end_or_of_nothing_is_refused(make_cluster: MakeCluster) -> None:
+async def test_read_beyond_the_end_or_of_a_missing_stream_is_refused(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
     with pytest.raises(BeyondHighWatermark) as beyond:
@@ -223,7 +225,7 @@ async def test_a_body_over_the_limit_is_refused_before_it_is_proposed(
     assert refused.value.facts["limit_bytes"] == 4 << 20
 
 
-async def test_what_no_node_could_read_is_refused_before_it_is_proposed(
+async def test_undecodable_command_is_refused_before_it_is_proposed(
     make_cluster: MakeCluster,
 ) -> None:
     """In the log it would stop every node, again and again."""
@@ -240,7 +242,9 @@ async def test_what_no_node_could_read_is_refused_before_it_is_proposed(
     assert (await cluster.append(b"a")).first_offset == 0
 
 
-async def test_too_much_under_way_is_throttled_and_clears(make_cluster: MakeCluster) -> None:
+async def test_too_many_writes_in_flight_are_throttled_temporarily(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster(1, Limits(uncommitted_bytes=1 << 20))
     leader = await cluster.leader()
     results = await asyncio.gather(
@@ -323,14 +327,16 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize("noise", HOSTILE, ids=range(len(HOSTILE)))
-async def test_a_stranger_at_the_port_harms_nobody(make_cluster: MakeCluster, noise: bytes) -> None:
+async def test_unknown_client_on_the_raft_port_does_no_harm(
+    make_cluster: MakeCluster, noise: bytes
+) -> None:
     cluster = await make_cluster()
     await send_to_all(cluster, noise)
     await cluster.append(b"a")
     assert all(not node.failed.done() for node in cluster.running.values())
 
 
-async def test_a_node_of_no_cluster_of_ours_is_not_heard(make_cluster: MakeCluster) -> None:
+async def test_node_of_a_foreign_cluster_is_rejected(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     await cluster.append(b"a")
     forged = AppendEntries(99, 1, 50, 0, 0, [])

@@ -75,7 +75,7 @@ def world(monkeypatch: pytest.MonkeyPatch) -> World:
     return World(monkeypatch)
 
 
-def test_each_node_knows_how_the_others_are(world: World) -> None:
+def test_each_node_knows_the_health_of_the_others(world: World) -> None:
     world.introduce()
     world.pass_time(5)
     health = world.nodes["n1"].health_of("n2")
@@ -84,7 +84,7 @@ def test_each_node_knows_how_the_others_are(world: World) -> None:
     assert world.nodes["n1"].round_trip_ms("n2") == pytest.approx(2000 * TRAVEL_S, rel=0.01)
 
 
-def test_a_node_that_says_nothing_is_silent_though_it_is_connected(world: World) -> None:
+def test_connected_node_without_reports_counts_as_silent(world: World) -> None:
     world.introduce()
     world.pass_time(3)
     assert world.nodes["n1"].is_heard("n2")
@@ -98,11 +98,11 @@ def test_a_node_that_says_nothing_is_silent_though_it_is_connected(world: World)
     assert n1.silence_s("n2") == pytest.approx(SILENT_S, abs=0.1)
 
 
-def test_a_node_that_never_said_who_it_is_is_not_heard(world: World) -> None:
+def test_node_that_never_identified_itself_is_ignored(world: World) -> None:
     assert not world.nodes["n1"].is_heard("n2")
 
 
-def test_builds_that_report_nothing_are_told_nothing_and_count_while_connected(
+def test_builds_without_reports_get_none_and_count_while_connected(
     world: World,
 ) -> None:
     world.introduce(level=1)
@@ -116,7 +116,7 @@ def test_builds_that_report_nothing_are_told_nothing_and_count_while_connected(
     assert not n1.is_heard("n2")
 
 
-def test_a_node_hears_from_another_one_who_is_a_member(world: World) -> None:
+def test_node_learns_the_membership_from_a_peer(world: World) -> None:
     world.introduce()
     world.members["n2"].add(3, INITIAL_MEMBERS.put(Member("n3", "n3", 0)))
     assert not world.members["n1"].may_be_member("n3")
@@ -124,7 +124,7 @@ def test_a_node_hears_from_another_one_who_is_a_member(world: World) -> None:
     assert world.members["n1"].may_be_member("n3")
 
 
-def test_who_hears_no_leader_for_long_knows_it(world: World) -> None:
+def test_node_detects_a_long_absence_of_a_leader(world: World) -> None:
     """Members that are there may know no more than this one, or run a build that tells no list."""
     n1 = world.members["n1"]
     world.introduce()

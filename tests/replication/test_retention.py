@@ -52,13 +52,13 @@ def stream(log_start_offset: int = 0, **config: Any) -> Stream:
         ({"retention_records": 30, "retention_ms": 10}, 40, 30),
     ],
 )
-def test_the_oldest_segments_go_and_the_newest_when_all_in_it_is_old(
+def test_retention_removes_the_oldest_segments_and_the_newest_once_expired(
     config: dict[str, int], now_ms: int, kept: int
 ) -> None:
     assert kept_from(stream(**config), now_ms) == kept
 
 
-def test_what_was_trimmed_by_hand_stays_trimmed() -> None:
+def test_manual_trim_is_not_undone_by_retention() -> None:
     assert kept_from(stream(15, retention_records=30), 1000) == 15
     assert kept_from(stream(15, retention_records=20), 1000) == 20
 
@@ -129,7 +129,7 @@ async def test_retention_by_count_trims_all_replicas_alike_and_frees_their_disks
         assert (await node.reads.read("t", None, bytes_max=1)).batches[0].next_offset > start
 
 
-async def test_retention_by_age_trims_what_no_append_follows(
+async def test_retention_by_age_trims_an_idle_stream(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     cluster = await filled(make_cluster, retention_ms=100)
@@ -142,7 +142,9 @@ async def test_retention_by_age_trims_what_no_append_follows(
     assert (await cluster.append(VALUE, stream="t")).first_offset == 31
 
 
-async def test_what_is_too_old_leaves_every_file(make_cluster: MakeCluster, tmp_path: Path) -> None:
+async def test_expired_records_are_removed_from_every_file(
+    make_cluster: MakeCluster, tmp_path: Path
+) -> None:
     cluster = await make_cluster(3, replace(FAST, wal_retain_s=0.2, checkpoint_s=0.2))
     leader = await cluster.leader()
     await leader.writes.create_stream("t", {"retention.ms": 100}, timeout_s=60)
@@ -202,7 +204,7 @@ async def test_an_altered_segment_size_cuts_the_files_alike(
     await until_freed(cluster, tmp_path, segments)
 
 
-async def test_a_read_that_a_trim_overtakes_is_told_so(make_cluster: MakeCluster) -> None:
+async def test_read_overtaken_by_a_trim_gets_an_error(make_cluster: MakeCluster) -> None:
     cluster = await filled(make_cluster)
     leader = await cluster.leader()
 

@@ -40,7 +40,7 @@ def reasons(results: list[Any]) -> list[str | None]:
     return [each.facts["reason"] if isinstance(each, StaleMember) else None for each in results]
 
 
-def test_a_commit_is_judged_by_the_roster_before_it_in_the_log(applied: Applied) -> None:
+def test_commit_is_validated_against_the_preceding_group_metadata(applied: Applied) -> None:
     applied(put(1, "a", "b", "c-1"))
     results = applied(commit("a", 1), put(2, "b", "c-2"), commit("a", 1), commit("b", 1))
     assert reasons(results) == [None, None, "unknown", "generation"]
@@ -67,7 +67,7 @@ def test_a_group_is_deleted_once_it_has_no_members(applied: Applied) -> None:
     assert isinstance(applied(DeleteGroup("g", 0)), UnknownGroup)
 
 
-def test_empty_groups_make_room_for_living_ones(
+def test_empty_groups_are_evicted_for_active_ones(
     applied: Applied, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lower(monkeypatch, "kafka_groups", 2)
@@ -87,7 +87,7 @@ def test_members_share_a_limit(applied: Applied, monkeypatch: pytest.MonkeyPatch
     assert (used["kafka_groups"], used["kafka_members"]) == (1, 2 * MEMBER_BYTES)
 
 
-def test_a_checkpoint_has_the_rosters_and_the_order_in_which_they_go(
+def test_checkpoint_has_group_metadata_and_its_eviction_order(
     applied: Applied, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     many = [f"m{number}" for number in range(400)]

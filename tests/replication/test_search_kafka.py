@@ -37,7 +37,7 @@ def compressed(data: bytes, compression: int) -> bytes:
 
 @pytest.mark.parametrize("compression", [0, *PACKED])
 @pytest.mark.parametrize("size", [10, 25, 100])
-def test_a_batch_that_unpacks_to_much_is_found_before_it_is_indexed(
+def test_highly_compressed_batch_is_searched_before_it_is_indexed(
     node: Indexed, compression: int, size: int
 ) -> None:
     count = newest.STEP_BYTES // 40  # values of 25 bytes fit a step only in Kafka's format

@@ -79,14 +79,14 @@ def test_large_records_are_held_a_few_at_a_time(node: Counting) -> None:
 
 
 @pytest.mark.parametrize("length", [3, 40, 300, 70_000])
-def test_a_key_is_not_looked_for_where_a_longer_one_is(length: int) -> None:
+def test_byte_search_does_not_match_a_longer_key(length: int) -> None:
     key = b"k" * length
     term = Term(source_of("key"), [text(key)])
     assert term.may_be_in(encode_records([Record(b"v", key)]))
     assert not term.may_be_in(encode_records([Record(b"v", key + b"0")]))
 
 
-def test_scattered_records_take_one_job_and_then_none(node: Counting) -> None:
+def test_scattered_records_are_loaded_in_one_job_then_cached(node: Counting) -> None:
     for _ in range(50):
         node.append(Record(b"a"), Record(b"b"))
     node.has_memory, cache, hits = False, RecordCache(), list(range(0, 100, 2))
@@ -105,7 +105,7 @@ def test_scattered_records_take_one_job_and_then_none(node: Counting) -> None:
     assert node.reads == 90, "compaction may have removed any of them"
 
 
-def test_the_records_that_are_kept_have_a_bound(monkeypatch) -> None:
+def test_record_cache_is_bounded(monkeypatch) -> None:
     monkeypatch.setattr(fetching, "CACHE_BYTES", 100_000)
     cache, record = RecordCache(), StoredRecord(0, 0, None, b"", {})
     cache.keep(1, {0: (record, 0), 1: (record, 1_000)}, 0)

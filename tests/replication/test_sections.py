@@ -39,7 +39,7 @@ def with_log(log: Any, segments: Any = SEGMENTS) -> list[Any]:
     return [*STREAM[:8], segments, 0, log]
 
 
-def test_a_checkpoint_that_says_no_feature_level_is_of_the_first() -> None:
+def test_checkpoint_without_a_feature_level_is_at_the_first_level() -> None:
     machine = StateMachine(Recent(0), 0)
     restore([msgspec.msgpack.encode(META)], machine)
     assert machine.feature_level == 1
@@ -86,12 +86,12 @@ def test_sound_sections_are_restored() -> None:
         [META, [5, 0, None, -1]],
     ],
 )
-def test_anything_else_is_refused(rows: list[list[Any] | bytes]) -> None:
+def test_malformed_sections_are_refused(rows: list[list[Any] | bytes]) -> None:
     with pytest.raises(BadCheckpoint):
         restored(*rows)
 
 
-def test_what_is_altered_while_a_checkpoint_is_written_is_not_in_it() -> None:
+def test_changes_during_a_checkpoint_write_are_not_in_it() -> None:
     applied = Applied()
     applied(CreateStream("s", {"max.message.bytes": 9}, 0))
     snapshot = Snapshot(applied.machine)
@@ -102,7 +102,7 @@ def test_what_is_altered_while_a_checkpoint_is_written_is_not_in_it() -> None:
     assert machine.streams["s"].config == {"max.message.bytes": 9}
 
 
-def test_parts_are_refused_too() -> None:
+def test_partial_section_readers_refuse_malformed_input() -> None:
     with pytest.raises(BadCheckpoint):
         meta_of([])
     with pytest.raises(BadCheckpoint):

@@ -72,7 +72,7 @@ def test_a_segment_begins_when_the_last_one_is_old_enough() -> None:
     assert bases(applied) == [0, 4, 8]
 
 
-def test_without_segment_ms_a_segment_ends_with_what_is_kept_at_its_beginning() -> None:
+def test_segment_age_defaults_to_the_retention_time() -> None:
     applied = feed(segment_ms=-1, retention_ms=500)
     fill(applied, 5, every_ms=250)
     assert bases(applied) == [0, 2, 4]

@@ -34,14 +34,14 @@ async def test_a_quick_job_ends_while_the_loop_waits(thread: SerialExecutor) -> 
     await asyncio.sleep(0)
 
 
-async def test_what_a_quick_job_raises_is_raised_by_its_result(thread: SerialExecutor) -> None:
+async def test_quick_job_exception_is_raised_by_its_result(thread: SerialExecutor) -> None:
     ended = thread.finish(lambda: 1 // 0, never, DEADLINE_S)
     assert ended is not None
     with pytest.raises(ZeroDivisionError):
         ended.result()
 
 
-async def test_a_job_that_hangs_holds_the_loop_no_longer_than_it_may(
+async def test_hung_job_blocks_the_loop_no_longer_than_the_limit(
     thread: SerialExecutor,
 ) -> None:
     goes_on = threading.Event()
@@ -53,7 +53,7 @@ async def test_a_job_that_hangs_holds_the_loop_no_longer_than_it_may(
         assert (await late).result()
 
 
-async def test_a_job_that_ends_just_when_the_loop_gives_up_is_heard_of_once(
+async def test_job_ending_at_the_timeout_is_reported_once(
     thread: SerialExecutor,
 ) -> None:
     """A race. One job in a hundred is not waited for at all, and one until it has ended."""

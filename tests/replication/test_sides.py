@@ -66,7 +66,7 @@ def test_only_the_largest_partition_leaves_memory(till: Till) -> None:
     assert (machine.held.size < 300, till.written, [*machine.streams]) == (True, 0, ["s", "t"])
 
 
-def test_the_commit_links_each_segment_of_the_side(till: Till) -> None:
+def test_commit_links_each_segment_of_the_staging_stream(till: Till) -> None:
     assert till.send(COUNT, *LARGE) is None, "a repeat"
     till.feed.append(b"before")
     assert [(each.stream, each.first_offset, each.count) for each in till.end().appends] == [
@@ -80,14 +80,14 @@ def test_the_commit_links_each_segment_of_the_side(till: Till) -> None:
     assert stream.segments.size_bytes < 500 < 3 * 50 * COUNT < stream.size_bytes
 
 
-def test_the_next_leader_commits_one_that_has_nothing_in_memory(till: Till) -> None:
+def test_new_leader_commits_a_fully_staged_transaction(till: Till) -> None:
     other = Till(till.feed, "other")
     assert other.send(0, *2 * LARGE) is None
     assert [each.count for each in other.end(is_begun=False).appends] == [2 * COUNT]
 
 
 @pytest.mark.parametrize("way", ["abort", "timeout", "fence", "refusal", "deletion", "restore"])
-def test_a_transaction_that_fails_leaves_no_side(till: Till, way: str) -> None:
+def test_failed_transaction_leaves_no_staging_stream(till: Till, way: str) -> None:
     feed = till.feed
     (side_id,) = feed.machine.sides
     {
@@ -102,7 +102,7 @@ def test_a_transaction_that_fails_leaves_no_side(till: Till, way: str) -> None:
     assert (feed.machine.sides, side_id in feed.machine.backlog.deleted) == ({}, True)
 
 
-def test_the_commit_judges_the_side_by_the_settings_of_then(till: Till) -> None:
+def test_commit_validates_staged_writes_against_current_settings(till: Till) -> None:
     keyless = till.feed.batch(b"v", keyless=1)
     assert till.feed(HoldBatch(till.holder, 3 * COUNT, keyless, 0)) is None
     till.feed(AlterStream("s", {"cleanup.policy": "compact"}, 0))
@@ -111,7 +111,7 @@ def test_the_commit_judges_the_side_by_the_settings_of_then(till: Till) -> None:
     assert (till.written, till.feed.machine.sides) == (0, {})
 
 
-def test_a_side_stays_until_this_node_has_settled_its_last_link(till: Till) -> None:
+def test_staging_stream_stays_until_its_last_link_is_materialized(till: Till) -> None:
     till.end()
     machine = till.feed.machine
     stream = machine.streams["s"]
@@ -124,7 +124,7 @@ def test_a_side_stays_until_this_node_has_settled_its_last_link(till: Till) -> N
     assert not machine.sides
 
 
-def test_a_side_goes_with_the_last_record_that_links_to_it(till: Till) -> None:
+def test_staging_stream_is_removed_with_its_last_linked_record(till: Till) -> None:
     till.end()
     deleted = till.feed.copy()
     till.feed(TrimStream("s", 3 * COUNT - 1, 0))
@@ -155,7 +155,7 @@ def test_a_condition_waits_for_a_commit_that_links_and_then_looks_at_the_files(t
     assert guard.judge(iter(())) is Verdict.LOOK_AGAIN
 
 
-def test_a_checkpoint_has_sides_and_links(till: Till) -> None:
+def test_checkpoint_has_staging_streams_and_links(till: Till) -> None:
     for step in (lambda: till.send(3 * COUNT), till.end):
         before = saved(till.feed.machine)
         till.feed = till.feed.copy()
@@ -165,14 +165,14 @@ def test_a_checkpoint_has_sides_and_links(till: Till) -> None:
     assert (till.written, till.feed.copy().machine.streams["s"].links) == (121, stream.links)
 
 
-def test_what_is_aside_counts_towards_the_limit(till: Till, monkeypatch) -> None:
+def test_staged_writes_count_toward_the_limit(till: Till, monkeypatch) -> None:
     lower(monkeypatch, "kafka_transaction", 9_000)
     assert isinstance(till.send(3 * COUNT, *LARGE), LimitReached)
     monkeypatch.setattr(held, "SIDE_RECORDS_MAX", 3 * COUNT)
     assert isinstance(till.send(3 * COUNT), LimitReached)
 
 
-def test_the_leader_bounds_the_sides_by_their_number_and_by_the_disk(
+def test_leader_bounds_staging_streams_by_count_and_disk_space(
     till: Till, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls, feed = HeldTransactions(None, None), till.feed
@@ -200,7 +200,7 @@ def test_transactions_that_fill_the_memory_together_do_not_wait_for_each_other(
     assert [each.end().appends[0].count for each in tills] == [COUNT] * 10
 
 
-def test_of_transactions_that_have_all_sides_together_one_goes_on(
+def test_one_transaction_proceeds_when_all_staging_streams_are_taken(
     till: Till, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls, feed, other = HeldTransactions(None, None), till.feed, Till(till.feed, "other")
@@ -214,7 +214,7 @@ def test_of_transactions_that_have_all_sides_together_one_goes_on(
     assert isinstance(calls._refusal_of_room(till.holder[0], another), Throttled), "until settled"
 
 
-def test_a_node_without_room_to_settle_goes_on_applying(till: Till, monkeypatch) -> None:
+def test_node_without_space_to_materialize_keeps_applying(till: Till, monkeypatch) -> None:
     """Else it would never apply the trim or the deletion that makes room."""
     monkeypatch.setattr(disk_backlog, "COMPACTIONS_MAX", 2)
     till.end()

@@ -65,12 +65,12 @@ def replaced(source: Source, tmp_path: Path) -> Path:
     return path
 
 
-def test_it_is_sent_while_it_is_sound(source: Source, replaced: Path) -> None:
+def test_replaced_segment_is_sent_while_intact(source: Source, replaced: Path) -> None:
     assert source.read() == replaced.read_bytes()[:100]
     assert source.renewed == 0
 
 
-def test_damage_in_it_makes_room_for_a_newer_snapshot(source: Source, replaced: Path) -> None:
+def test_damaged_replaced_segment_triggers_a_newer_snapshot(source: Source, replaced: Path) -> None:
     """A follower would fetch it for ever and refuse it each time: it is nobody's to mend."""
     data = bytearray(replaced.read_bytes())
     data[-1] ^= 1

@@ -49,7 +49,7 @@ def peers_of(*others: Member, node: str = "a", port: int = 1) -> Peers:
     return peers
 
 
-async def test_a_stranger_may_not_send_much() -> None:
+async def test_unidentified_peer_has_a_small_frame_limit() -> None:
     """A frame's size is only believed to a node: of strangers there may be many at a time."""
     link, transport = Inbound(peers_of(Member("b", "127.0.0.1", 1))), Transport()
     link.connection_made(transport)
@@ -58,7 +58,7 @@ async def test_a_stranger_may_not_send_much() -> None:
     link.connection_lost(None)
 
 
-async def test_a_node_is_heard_whatever_the_size_of_what_it_says() -> None:
+async def test_identified_node_may_send_large_messages() -> None:
     """Its hello is longer than what strangers usually send, and messages may be of megabytes."""
     peers, inbox = peers_of(Member("b", "127.0.0.1", 1)), Inbox()
     peers.listen_for(inbox)
@@ -78,7 +78,7 @@ async def test_a_node_is_heard_whatever_the_size_of_what_it_says() -> None:
 
 
 @pytest.mark.parametrize("host", ["a" * 64, "a\0b", ".."])
-async def test_an_address_that_makes_no_sense_is_dialled_again_when_it_changes(host: str) -> None:
+async def test_invalid_address_is_dialled_again_when_it_changes(host: str) -> None:
     """A member that moved to an impossible address is found once it says a better one."""
     ports = free_ports(2)
     peers = peers_of(Member("b", host, 1), port=ports[0])
@@ -92,7 +92,7 @@ async def test_an_address_that_makes_no_sense_is_dialled_again_when_it_changes(h
         await other.close()
 
 
-async def test_the_oldest_stranger_makes_room_for_the_next() -> None:
+async def test_oldest_unidentified_connection_is_evicted_first() -> None:
     """Whoever connects and says nothing must not keep a node out."""
     peers = peers_of(Member("b", "127.0.0.1", 1))
     transports = [Transport() for _ in range(descriptor_shares().strangers + 1)]

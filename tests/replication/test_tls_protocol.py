@@ -124,7 +124,7 @@ async def test_messages_arrive_whole_and_in_order(kind: type[Pieces], contexts: 
     assert ends[1].has_ended
 
 
-async def test_a_connection_whose_other_end_has_gone_ends_though_nobody_reads(
+async def test_connection_closes_when_its_peer_is_gone_even_if_unread(
     contexts: Contexts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "UNREAD_S", 0.01)
@@ -138,7 +138,7 @@ async def test_a_connection_whose_other_end_has_gone_ends_though_nobody_reads(
         link.connection_lost(None)
 
 
-async def test_who_gives_up_before_hands_are_shaken_leaves_no_connection(
+async def test_aborted_tls_handshake_leaks_no_connection(
     contexts: Contexts,
 ) -> None:
     async def read(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

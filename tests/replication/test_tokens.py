@@ -47,7 +47,7 @@ def test_a_name_in_use_is_refused_and_its_token_stays(applied: Applied) -> None:
     assert applied.machine.tokens.dump() == [first]
 
 
-def test_what_has_ended_goes_when_another_one_is_made(applied: Applied) -> None:
+def test_expired_tokens_are_removed_when_another_is_created(applied: Applied) -> None:
     applied(CreateToken(token("short", ends_at=2_000), 1_000))
     applied(CreateToken(token("long", ends_at=3_000), 1_999))
     assert names(applied.machine) == ["short", "long"]
@@ -55,21 +55,21 @@ def test_what_has_ended_goes_when_another_one_is_made(applied: Applied) -> None:
     assert names(applied.machine) == ["long", "short"]
 
 
-def test_their_number_is_bounded(applied: Applied, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_token_count_is_bounded(applied: Applied, monkeypatch: pytest.MonkeyPatch) -> None:
     lower(monkeypatch, "tokens", 2)
     results = applied(*(CreateToken(token(name), applied.now) for name in "abc"))
     assert results[:2] == [None, None]
     assert isinstance(results[2], InvalidRequest)
 
 
-def test_a_checkpoint_keeps_them(applied: Applied) -> None:
+def test_checkpoint_keeps_tokens(applied: Applied) -> None:
     applied(CreateToken(token("a"), applied.now), CreateToken(token("b"), applied.now))
     restored = StateMachine(Recent(0), 0)
     restore(list(Snapshot(applied.machine).sections({})), restored)
     assert restored.tokens.dump() == applied.machine.tokens.dump() == [token("a"), token("b")]
 
 
-async def test_every_node_knows_them_once_it_has_caught_up(make_cluster: MakeCluster) -> None:
+async def test_every_node_knows_the_tokens_once_caught_up(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
     billing = token("billing")

@@ -53,7 +53,7 @@ def check_nothing_happened(feed: GroupFeed, refused: Any, error: type, part: str
     assert feed.committed() is None
 
 
-def test_it_is_one_entry_with_a_receipt_for_each_part(feed: GroupFeed) -> None:
+def test_transaction_is_one_entry_with_a_receipt_per_part(feed: GroupFeed) -> None:
     lease = feed.acquire("a").lease
     done = feed.transact(
         [feed.batch(b"x", b"y", stream="t"), feed.batch(b"z")],
@@ -104,7 +104,7 @@ def test_a_part_sees_what_the_parts_before_it_do(feed: GroupFeed) -> None:
     assert done.commits[0].lag == 0
 
 
-def test_a_repeat_under_its_key_answers_the_first_receipts(feed: GroupFeed) -> None:
+def test_duplicate_transaction_returns_the_original_receipts(feed: GroupFeed) -> None:
     lease = feed.acquire("a").lease
     parts = [feed.batch(b"x", stream="t", if_offset=0)]
     first = feed.transact(parts, [feed.part(5, lease)], key="k")
@@ -151,7 +151,7 @@ def test_the_newest_keys_are_remembered(feed: GroupFeed, monkeypatch: pytest.Mon
     assert [key for key, _ in copy.machine.transactions.dump()] == ["d", "e"]
 
 
-def test_producers_sequences_go_on_within_and_behind_it(feed: GroupFeed) -> None:
+def test_producer_sequences_continue_within_and_after_a_transaction(feed: GroupFeed) -> None:
     producer, epoch = feed(RegisterProducer("p", feed.now))
     parts = [feed.batch(b"x", producer=(producer, epoch, number)) for number in range(2)]
     feed.transact(parts, [])
@@ -226,7 +226,7 @@ def test_a_replica_restored_in_the_middle_ends_in_the_same_state(history: Any, a
 
 @settings(max_examples=60)
 @given(histories)
-def test_what_is_refused_changes_nothing_and_what_is_done_is_done_whole(history: Any) -> None:
+def test_transaction_applies_entirely_or_not_at_all(history: Any) -> None:
     feed = GroupFeed()
     newest: dict[tuple[str, str], int] = {}
     for pause, step in history:

@@ -44,7 +44,7 @@ def torn(tmp_path: Path) -> Path:
     return copied("v1-torn", tmp_path)
 
 
-def test_a_clean_stop_leaves_nothing_to_say(clean: Path) -> None:
+def test_clean_stop_leaves_no_findings(clean: Path) -> None:
     before = contents(clean)
     damages, remarks, verification = verify(clean)
     assert (damages, remarks) == ([], [])
@@ -65,14 +65,14 @@ def test_a_kill_leaves_remarks_but_no_damage(torn: Path) -> None:
     assert contents(torn) == before
 
 
-def test_it_may_be_a_copy_without_a_lock(clean: Path) -> None:
+def test_copy_without_a_lock_file_can_be_verified(clean: Path) -> None:
     (clean / "lock").unlink()
     assert verify(clean)[:2] == ([], [])
     assert not (clean / "lock").exists()
 
 
 @pytest.mark.parametrize("name", ["checkpoint", "node", "format", f"{SEALED}.log", f"{ACTIVE}.log"])
-def test_every_flipped_bit_is_damage_at_its_place(clean: Path, name: str) -> None:
+def test_every_flipped_bit_is_reported_at_its_position(clean: Path, name: str) -> None:
     path = clean / name
     step = STEP if path.stat().st_size > 200 else 1
     for position in range(0, path.stat().st_size, step):
@@ -114,7 +114,7 @@ def test_every_flipped_bit_of_a_sealed_index_is_damage(clean: Path) -> None:
             flip(path, position, bit)
 
 
-def test_the_active_index_may_be_anything(clean: Path) -> None:
+def test_active_index_content_is_ignored(clean: Path) -> None:
     path = clean / f"{ACTIVE}.index"
     path.write_bytes(b"\x01" * 24)
     damages, remarks, _ = verify(clean)
@@ -155,7 +155,7 @@ def test_missing_entries_are_damage(torn: Path) -> None:
     assert "files before this one are missing" in remarks[0].reason
 
 
-def test_a_log_that_begins_later_is_none_if_the_checkpoint_covers_the_rest(clean: Path) -> None:
+def test_late_log_start_is_not_damage_if_the_checkpoint_covers_the_rest(clean: Path) -> None:
     (clean / "wal" / f"{1:020d}.wal").unlink()
     assert verify(clean)[:2] == ([], [])
     for path in (clean / "wal").iterdir():
@@ -177,7 +177,7 @@ def test_a_damaged_checkpoint_does_not_blame_the_streams(clean: Path) -> None:
     assert "the checkpoint, which lists the expected files, is unreadable" in remarks[0].reason
 
 
-def test_what_was_set_aside_is_told(clean: Path) -> None:
+def test_quarantined_files_are_reported(clean: Path) -> None:
     (clean / "wal.damaged").mkdir()
     assert [each.path for each in verify(clean)[1]] == [str(clean / "wal.damaged")]
 
@@ -217,7 +217,7 @@ class TestStaged:
     def pieces(self, path: Path) -> list[Path]:
         return sorted(path.rglob("*.piece"))
 
-    def test_before_the_commit_nothing_is_promised(self, fetched: Path) -> None:
+    def test_uncommitted_snapshot_damage_is_only_a_remark(self, fetched: Path) -> None:
         os.truncate(self.pieces(fetched)[1], 4000)
         flip(self.pieces(fetched)[0], 5000)
         damages, remarks, _ = verify(fetched)
@@ -226,7 +226,7 @@ class TestStaged:
         assert [each.path for each in remarks[1:]] == [str(p) for p in self.pieces(fetched)]
         assert all(0 < each.position <= 5000 for each in remarks[1:])
 
-    def test_after_the_commit_it_counts_as_in_place(self, fetched: Path) -> None:
+    def test_committed_snapshot_is_verified_as_installed(self, fetched: Path) -> None:
         self.commit(fetched)
         damages, remarks, verification = verify(fetched)
         assert damages == []
@@ -240,7 +240,7 @@ class TestStaged:
         flip(fetched / "checkpoint.fetched", 20)
         assert verify(fetched)[0][0].path == str(fetched / "checkpoint.fetched")
 
-    def test_a_piece_goes_on_where_the_segment_here_ends(self, fetched: Path) -> None:
+    def test_staged_piece_continues_the_local_segment(self, fetched: Path) -> None:
         self.commit(fetched)
         piece = self.pieces(fetched)[0]
         data = piece.read_bytes()

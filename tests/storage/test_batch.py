@@ -52,11 +52,11 @@ def small_batch() -> Batch:
     )
 
 
-def test_a_batch_becomes_these_bytes() -> None:
+def test_batch_encodes_to_the_expected_bytes() -> None:
     assert bytes(small_batch().data).hex(" ", 4) == BYTES.hex(" ", 4)
 
 
-def test_these_bytes_become_a_batch() -> None:
+def test_expected_bytes_decode_to_a_batch() -> None:
     assert parse_batch(BYTES) == small_batch()
     batch = parse_batch(b"xyz" + BYTES + b"more", 3)
     assert (batch.crc, batch.size, batch.count, batch.span) == (0xA9BE2514, len(BYTES), 1, 1)
@@ -88,7 +88,7 @@ def test_every_flipped_bit_is_corrupt() -> None:
             parse_batch(garbled)
 
 
-def test_a_corrupt_batch_says_where() -> None:
+def test_corrupt_batch_error_has_the_position() -> None:
     with pytest.raises(CorruptBatch) as corrupt:
         parse_batch(b"xyz" + BYTES[:-1] + b"!", 3)
     assert not isinstance(corrupt.value, IncompleteBatch)
@@ -114,7 +114,7 @@ def test_records_get_offsets_and_a_timestamp() -> None:
     ]
 
 
-def test_records_that_are_not_as_many_as_the_header_says_are_corrupt() -> None:
+def test_record_count_mismatch_is_corrupt() -> None:
     batch = build_batch(BODY, count=2, base_offset=0, timestamp=0, max_timestamp=0)
     with pytest.raises(CorruptBatch, match="expected 2 records, got 1"):
         batch.records()
@@ -138,7 +138,7 @@ def test_a_batch_cannot_be_changed() -> None:
         small_batch().term = 1  # type: ignore[misc]
 
 
-def test_what_does_not_fit_is_refused() -> None:
+def test_values_that_do_not_fit_are_refused() -> None:
     def build(body: bytes = BODY, count: int = 1, timestamp: int = 0) -> Batch:
         return build_batch(
             body, count=count, base_offset=0, timestamp=timestamp, max_timestamp=timestamp
@@ -169,14 +169,14 @@ def sparse_batch() -> Batch:
 
 @pytest.mark.parametrize("batch", [dense_batch(), sparse_batch()])
 @pytest.mark.parametrize("few", [False, True])
-def test_records_from_an_offset_on_are_those_of_all(batch: Batch, few: bool) -> None:
+def test_records_from_an_offset_match_the_full_decode(batch: Batch, few: bool) -> None:
     for offset in range(8, 20):
         wanted = [record for record in batch.records() if record.offset >= offset]
         assert list(batch.records_from(offset, few=few)) == wanted
 
 
 @pytest.mark.parametrize("batch", [dense_batch(), sparse_batch()])
-def test_records_at_offsets_are_those_that_are_there(batch: Batch) -> None:
+def test_records_at_offsets_returns_only_existing_ones(batch: Batch) -> None:
     wanted = range(8, 20)
     assert batch.records_at(wanted) == batch.records()
     for record in batch.records():
@@ -184,7 +184,7 @@ def test_records_at_offsets_are_those_that_are_there(batch: Batch) -> None:
 
 
 @pytest.mark.parametrize("count", [1, 15, 16, 65_535, 65_536])
-def test_one_record_is_found_behind_each_kind_of_array_head(count: int) -> None:
+def test_single_record_is_found_after_each_kind_of_array_header(count: int) -> None:
     body = encode_records([Record(b"%d" % number) for number in range(count)])
     batch = build_batch(body, count=count, base_offset=7, timestamp=0, max_timestamp=0)
     for number in (0, count // 2, count - 1):
@@ -206,7 +206,9 @@ def test_one_record_is_found_behind_each_kind_of_array_head(count: int) -> None:
         (encode_sparse_rows([(None, b"v", None, None, 2)]), 1, 2),
     ],
 )
-def test_one_record_of_a_body_that_is_none_is_corrupt(body: bytes, count: int, span: int) -> None:
+def test_single_record_read_of_a_malformed_body_is_corrupt(
+    body: bytes, count: int, span: int
+) -> None:
     batch = build_batch(body, count=count, span=span, base_offset=0, timestamp=0, max_timestamp=0)
     with pytest.raises(CorruptBatch):
         batch.records_at([0])

@@ -22,7 +22,7 @@ TWO_SECTIONS = bytes.fromhex(
 )
 
 
-def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
+def test_checkpoint_round_trips(tmp_path: Path) -> None:
     folder = str(tmp_path)
     assert checkpoint.load(OS_FILES, folder) is None
     for sections in (OLD, NEW, []):
@@ -31,7 +31,7 @@ def test_what_was_saved_is_loaded(tmp_path: Path) -> None:
     assert OS_FILES.listdir(folder) == ["checkpoint"]
 
 
-def test_two_sections_are_these_bytes(tmp_path: Path) -> None:
+def test_two_sections_encode_to_the_expected_bytes(tmp_path: Path) -> None:
     checkpoint.save(OS_FILES, str(tmp_path), [b"ab", b""])
     assert (tmp_path / "checkpoint").read_bytes() == TWO_SECTIONS
 

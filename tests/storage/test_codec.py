@@ -44,7 +44,7 @@ packing = pytest.mark.parametrize("codec", PACKED, ids=codec_name)
 @packing
 @settings(max_examples=50)
 @given(st.binary(max_size=300), st.integers(0, 40))
-def test_what_is_packed_unpacks_to_the_same(codec: int, piece: bytes, times: int) -> None:
+def test_compression_round_trips(codec: int, piece: bytes, times: int) -> None:
     plain = piece * times
     used, packed = pack(codec, plain)
     assert used in (codec, CODEC_NONE)
@@ -53,7 +53,7 @@ def test_what_is_packed_unpacks_to_the_same(codec: int, piece: bytes, times: int
 
 
 @packing
-def test_what_would_not_shrink_stays_as_it_is(codec: int) -> None:
+def test_incompressible_data_stays_uncompressed(codec: int) -> None:
     for plain in (b"", b"short", os.urandom(5000)):
         assert pack(codec, plain) == (CODEC_NONE, plain)
 
@@ -166,7 +166,7 @@ except UnpacksTooLarge:
 
 
 @packing
-def test_nor_does_the_library_behind_take_much(codec: int) -> None:
+def test_bomb_takes_little_native_memory(codec: int) -> None:
     """What the libraries allocate in C is not traced: a process of its own tells."""
     _, small = pack(codec, bytes(100))
     answer = subprocess.run(
@@ -192,7 +192,7 @@ def test_a_batch_of_any_codec_holds_the_same_records(name: str) -> None:
 
 
 @packing
-def test_a_batch_whose_body_is_no_frame_is_corrupt(codec: int) -> None:
+def test_batch_with_an_invalid_compressed_frame_is_corrupt(codec: int) -> None:
     body = encode_records([Record(b"apples")])
     batch = build_batch(body, codec=codec, count=1, base_offset=0, timestamp=0, max_timestamp=0)
     with pytest.raises(CorruptBatch, match="not a frame"):

@@ -89,7 +89,7 @@ def test_records_without_a_key_stay_for_ever(tmp_path: Path) -> None:
         assert [each.offset for each in log.records() if each.key is None] == kept
 
 
-def test_a_tombstone_goes_only_below_the_offset_that_is_said(tmp_path: Path) -> None:
+def test_tombstone_is_removed_only_below_the_given_offset(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         log.append_records([record(1), record(2)], timestamp=1)
         log.append_records([record(1, None), record(2, None)], timestamp=2)
@@ -111,7 +111,7 @@ def test_the_last_segment_is_left_alone(tmp_path: Path) -> None:
         assert len(list(log.records())) == 20
 
 
-def test_the_last_segment_with_anything_in_it_is_compacted_behind_which_one_begins(
+def test_last_nonempty_segment_is_compacted_after_a_roll(
     tmp_path: Path,
 ) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
@@ -146,7 +146,7 @@ def test_small_segments_become_one(tmp_path: Path) -> None:
         assert list(log.records()) == before
 
 
-def test_more_keys_than_there_is_room_for_take_more_calls(tmp_path: Path) -> None:
+def test_keys_beyond_the_memory_limit_take_more_passes(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         fill(log, [n % 20 for n in range(80)], per_batch=5)
         before = list(log.records())
@@ -170,7 +170,7 @@ def test_reads_begin_and_end_anywhere_in_a_hole(tmp_path: Path) -> None:
             assert not batches or batches[0].base_offset <= start < batches[0].next_offset
 
 
-def test_timestamps_stay_what_a_reader_sees(tmp_path: Path) -> None:
+def test_compaction_preserves_visible_timestamps(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         log.append_records([record(1), record(2, timestamp=5)], timestamp=10)
         log.append_records([record(1), record(3, timestamp=99)], timestamp=20)
@@ -228,7 +228,7 @@ def test_a_new_segment_may_be_compacted_again(tmp_path: Path) -> None:
         assert len(stores) == log.segment_count
 
 
-def test_the_seam_tells_another_history(tmp_path: Path) -> None:
+def test_digest_after_a_compacted_segment_detects_a_divergent_history(tmp_path: Path) -> None:
     """What follows a compacted segment carries the digest of a batch that is gone."""
     folder = tmp_path / "log"
     with Log.open(str(folder), CONFIG) as log:
@@ -280,7 +280,7 @@ def test_a_damaged_batch_is_not_rewritten_into_a_good_one(tmp_path: Path) -> Non
         assert not list((tmp_path / "log").glob("*.new"))
 
 
-def test_a_trim_below_a_run_being_made_ends_it(tmp_path: Path) -> None:
+def test_trim_below_a_run_in_progress_ends_it(tmp_path: Path) -> None:
     with Log.open(str(tmp_path / "log"), CONFIG) as log:
         fill(log, [n % 7 for n in range(100)])
         compaction = Merge(log, Run.of(log.sealed_segments()[:3]))
@@ -345,7 +345,7 @@ records_of_a_batch = st.lists(
     st.binary(min_size=40, max_size=40),
 )
 @settings(max_examples=60)
-def test_rewriting_keeps_what_the_bitmap_says(
+def test_rewrite_keeps_the_records_selected_by_the_bitmap(
     shapes: list[tuple[list[Record], int]], first: bytes, second: bytes
 ) -> None:
     """Twice, since what was rewritten once may be rewritten again."""
@@ -376,7 +376,7 @@ def rewritten(batches: list[Batch], bitmap: bytes) -> list[Batch]:
     return [*out, *rewriter.finish()]
 
 
-def test_a_batch_whose_records_are_elsewhere_than_it_says_is_corrupt() -> None:
+def test_batch_with_inconsistent_record_offsets_is_corrupt() -> None:
     first = batch_of([record(n) for n in range(3)], 0, 5, bytes(16))
     (sparse,) = rewritten([first], b"\0\1\1")
     assert (sparse.count, sparse.span) == (2, 3)
@@ -392,7 +392,7 @@ def test_a_batch_whose_records_are_elsewhere_than_it_says_is_corrupt() -> None:
         swapped.records()
 
 
-def test_a_bitmap_is_of_ones_and_zeros_and_not_endless() -> None:
+def test_bitmap_must_be_binary_and_bounded() -> None:
     assert unpack_bitmap(pack_bitmap(b"\0\1\1")) == b"\0\1\1"
     for wrong in (b"", b"nonsense", pack_bitmap(b"\2"), pack_bitmap(bytes(5_000_000))):
         with pytest.raises(
@@ -474,7 +474,7 @@ class CountingFile:
 
 
 @pytest.mark.parametrize("is_known_durable", [True, False])
-def test_a_compaction_that_ends_at_any_step_leaves_the_old_or_the_new(
+def test_interrupted_compaction_leaves_the_old_or_the_new_segments(
     tmp_path: Path, is_known_durable: bool
 ) -> None:
     steps, ended = 0, False

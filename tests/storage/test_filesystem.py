@@ -70,7 +70,7 @@ def test_reads_cut_short_go_on_until_the_file_ends(
     file.close()
 
 
-def test_a_disk_that_takes_nothing_is_an_error(
+def test_write_that_makes_no_progress_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "pwritev", lambda *_: 0)
@@ -81,7 +81,7 @@ def test_a_disk_that_takes_nothing_is_an_error(
     file.close()
 
 
-def test_create_refuses_a_file_that_is_there_and_open_one_that_is_not(tmp_path: Path) -> None:
+def test_create_refuses_an_existing_file_and_open_a_missing_one(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         OS_FILES.open(f"{tmp_path}/a")
     OS_FILES.open(f"{tmp_path}/a", create=True).close()
@@ -89,7 +89,7 @@ def test_create_refuses_a_file_that_is_there_and_open_one_that_is_not(tmp_path: 
         OS_FILES.open(f"{tmp_path}/a", create=True)
 
 
-def test_a_map_and_the_file_show_each_other_their_bytes(tmp_path: Path) -> None:
+def test_mmap_and_file_see_the_same_bytes(tmp_path: Path) -> None:
     file = OS_FILES.open(f"{tmp_path}/a", create=True)
     file.write_at(0, [bytes(8)])
     view = file.map(8)
@@ -128,12 +128,12 @@ def test_a_lock_excludes_others_until_it_is_closed(tmp_path: Path) -> None:
     OS_FILES.lock(path).close()
 
 
-def test_the_disk_of_a_folder_has_room(tmp_path: Path) -> None:
+def test_folder_reports_free_disk_space(tmp_path: Path) -> None:
     path = str(tmp_path)
     assert 0 < OS_FILES.free_bytes(path) <= OS_FILES.disk_bytes(path)
 
 
-def test_folders_made_on_the_way_are_durable(
+def test_created_parent_folders_are_durable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a power loss takes a new data folder, with all that was fsynced inside of it."""

@@ -41,12 +41,12 @@ def test_a_new_folder_is_made_and_marked(tmp_path: Path) -> None:
     assert sorted(p.name for p in path.iterdir()) == ["format", "lock", "node", "streams", "wal"]
 
 
-def test_it_opens_again_for_the_same_node(tmp_path: Path) -> None:
+def test_folder_reopens_for_the_same_node(tmp_path: Path) -> None:
     for _ in range(2):
         DataFolder.open(str(tmp_path), "node-1").close()
 
 
-def test_the_root_of_a_fresh_disk_will_do(tmp_path: Path) -> None:
+def test_root_of_a_fresh_disk_is_accepted(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     DataFolder.open(str(tmp_path), "node-1").close()
 
@@ -88,29 +88,29 @@ class TestRefused:
                 DataFolder.open(str(path), node_id)
         return str(caught.value)
 
-    def test_another_node(self, tmp_path: Path) -> None:
+    def test_folder_of_another_node_is_refused(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         assert 'belongs to node "a", not to "b"' in self.refused(tmp_path, "b")
 
-    def test_another_format(self, tmp_path: Path) -> None:
+    def test_folder_of_another_format_is_refused(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         mark = NodeMark(id="a", disk_id="1", format=2)
         (tmp_path / "node").write_bytes(encode_mark(mark))
         assert "expected data format 1, got 2" in self.refused(tmp_path)
 
-    def test_another_format_that_marks_its_nodes_otherwise(self, tmp_path: Path) -> None:
+    def test_format_with_different_node_markers_is_refused(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").write_text("cute-logger 2\n")
         (tmp_path / "node").write_text("node a\n")
         text = self.refused(tmp_path)
         assert 'expected data format "cute-logger 1", got "cute-logger 2"' in text
 
-    def test_files_of_something_else(self, tmp_path: Path) -> None:
+    def test_folder_with_foreign_files_is_refused(self, tmp_path: Path) -> None:
         (tmp_path / "thesis.doc").write_text("years of work")
         assert 'contains "thesis.doc"' in self.refused(tmp_path)
         assert not (tmp_path / "node").exists()
 
-    def test_data_without_a_format(self, tmp_path: Path) -> None:
+    def test_data_without_a_format_file_is_refused(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").unlink()
         assert "but no format file" in self.refused(tmp_path)
@@ -118,7 +118,9 @@ class TestRefused:
 
 class TestDamagedMarks:
     @pytest.mark.parametrize("node", [None, "", "[]", '{"id": 3}', "[" * 3000, "\udcff"])
-    def test_a_folder_that_does_not_say_whose_it_is(self, tmp_path: Path, node: str | None) -> None:
+    def test_folder_without_a_readable_node_identity(
+        self, tmp_path: Path, node: str | None
+    ) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "node").unlink()
         if node is not None:
@@ -138,7 +140,7 @@ class TestDamagedMarks:
         DataFolder.open(str(tmp_path), "a").close()
         assert (tmp_path / "format").read_text() == "cute-logger 1\n"
 
-    def test_somebody_elses_marks_are_no_damage(self, tmp_path: Path) -> None:
+    def test_foreign_markers_are_not_damage(self, tmp_path: Path) -> None:
         (tmp_path / "node").write_text("?")
         (tmp_path / "format").write_text("of something else")
         with pytest.raises(WrongFormat, match="of something else"):
@@ -175,7 +177,9 @@ def names(path: Path) -> list[str]:
 
 
 class TestSetAside:
-    def test_the_data_is_kept_beside_and_the_folder_is_another(self, tmp_path: Path) -> None:
+    def test_damaged_data_is_moved_aside_and_the_folder_gets_a_new_identity(
+        self, tmp_path: Path
+    ) -> None:
         before = grown(tmp_path, "old")
         set_aside(str(tmp_path), "a")
         with DataFolder.open(str(tmp_path), "a") as folder:
@@ -188,7 +192,7 @@ class TestSetAside:
         assert (tmp_path / "wal.damaged" / "1.wal").read_text() == "old"
         assert (tmp_path / "streams.damaged" / "1" / "s.log").read_text() == "old"
 
-    def test_it_goes_when_the_repair_has_ended(self, tmp_path: Path) -> None:
+    def test_set_aside_data_is_removed_after_repair(self, tmp_path: Path) -> None:
         grown(tmp_path, "old")
         set_aside(str(tmp_path), "a")
         with DataFolder.open(str(tmp_path), "a") as folder:
@@ -197,7 +201,7 @@ class TestSetAside:
             assert not folder.is_repairing
         assert names(tmp_path) == ["format", "lock", "node", "streams", "wal"]
 
-    def test_what_was_fetched_in_part_does_not_replace_it(self, tmp_path: Path) -> None:
+    def test_partial_fetch_does_not_replace_set_aside_data(self, tmp_path: Path) -> None:
         grown(tmp_path, "old")
         set_aside(str(tmp_path), "a")
         once = grown(tmp_path, "half")
@@ -226,7 +230,7 @@ class TestSetAside:
 
 
 @pytest.mark.parametrize("choose", [keep_nothing, keep_all])
-def test_a_crash_while_it_is_made_does_not_spoil_it(choose: object) -> None:
+def test_crash_during_creation_leaves_the_folder_usable(choose: object) -> None:
     assert callable(choose)
     for steps in range(20):
         disk = MemoryFiles()

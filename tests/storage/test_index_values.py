@@ -61,7 +61,7 @@ found_values = st.one_of(
 
 @settings(max_examples=extent(60, 200))
 @given(st.lists(found_values, max_size=20))
-def test_the_bytes_are_in_the_order_of_the_values(values: list[Value]) -> None:
+def test_encoded_bytes_sort_like_their_values(values: list[Value]) -> None:
     for low, high in pairwise(sorted(values)):
         assert (low == high) is (encode(low) == encode(high))
         assert encode(low) <= encode(high)
@@ -127,7 +127,7 @@ def test_other_sources_are_refused(on: str) -> None:
         source_of(on)
 
 
-def test_what_is_asked_for_is_json_if_it_can_be() -> None:
+def test_search_term_is_parsed_as_json_when_possible() -> None:
     for text, value in (
         (b"5", Value(NUMBER, 5)),
         (b'"5"', Value(TEXT, b"5")),
@@ -324,7 +324,7 @@ _SPELLINGS = (
 
 
 @given(st.lists(st.tuples(st.sampled_from(_SPELLINGS), st.sampled_from([b",", b" ,\n", b" "]))))
-def test_runs_give_what_single_elements_give(elements: list[tuple[bytes, bytes]]) -> None:
+def test_runs_give_the_same_entries_as_single_elements(elements: list[tuple[bytes, bytes]]) -> None:
     data = b"[%b]" % b"".join(map(b"".join, elements))
 
     def scanned() -> object:

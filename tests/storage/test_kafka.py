@@ -64,7 +64,7 @@ def test_a_header_is_read() -> None:
 
 
 @pytest.mark.parametrize("compression", [0, *PACKED])
-def test_its_records_are_read_like_any_others(compression: int) -> None:
+def test_kafka_records_are_read_like_native_ones(compression: int) -> None:
     data = kafka_batch()
     if compression:
         records = PACKED[compression](data[KAFKA_HEADER_SIZE:])
@@ -89,7 +89,7 @@ def test_java_cuts_snappy_into_blocks() -> None:
     assert batch.records() == kept(data).records()
 
 
-def test_kafkas_readers_get_what_kafkas_clients_sent() -> None:
+def test_kafka_readers_get_the_original_batch() -> None:
     data = kafka_batch()
     place, rest = kafka_parts(kept(data))
     assert place == struct.pack(">qii", 40, len(data) - 12, 3)
@@ -109,7 +109,7 @@ def test_kafkas_readers_get_what_kafkas_clients_sent() -> None:
         unique_by=lambda row: row[4],
     )
 )
-def test_records_that_came_otherwise_are_made_a_batch_for_kafka(
+def test_native_records_are_converted_to_a_kafka_batch(
     rows: list[tuple[int | None, bytes | None, bytes | None, dict[str, str], int]],
 ) -> None:
     rows.sort(key=lambda row: row[4])
@@ -131,7 +131,7 @@ def test_records_that_came_otherwise_are_made_a_batch_for_kafka(
     ]
 
 
-def test_dense_ones_too() -> None:
+def test_dense_native_batch_is_converted_for_kafka() -> None:
     body = encode_records([Record(b"a"), Record(None, b"k", {"h": "x"}, 4)])
     batch = build_batch(body, count=2, base_offset=1, timestamp=9, max_timestamp=9)
     assert read_by_kafka(batch) == [(1, 9, None, b"a", []), (2, 4, b"k", None, [("h", b"x")])]
@@ -155,7 +155,7 @@ def test_dense_ones_too() -> None:
         (forged(kafka_batch(), count=10**9, last_offset_delta=10**9 - 1), 10),
     ],
 )
-def test_what_is_no_batch_is_refused_with_kafkas_error(data: bytes, code: int) -> None:
+def test_malformed_batch_is_refused_with_a_kafka_error(data: bytes, code: int) -> None:
     with pytest.raises(BadKafkaBatch) as refused:
         parse_kafka_batch(data)
     assert refused.value.code == code
@@ -174,7 +174,7 @@ def test_what_is_no_batch_is_refused_with_kafkas_error(data: bytes, code: int) -
         (forged(kafka_batch(), records=gzip.compress(bytes(99 << 20)), attributes=1), "too large"),
     ],
 )
-def test_nonsense_under_a_right_checksum_is_read_as_that(data: bytes, reason: str) -> None:
+def test_garbage_with_a_valid_checksum_reads_as_placeholders(data: bytes, reason: str) -> None:
     batch = kept(data)
     assert [(each.offset, each.key, each.value, each.headers) for each in batch.records()] == [
         (offset, None, None, {UNREADABLE: reason}) for offset in (40, 41, 42)
@@ -182,7 +182,7 @@ def test_nonsense_under_a_right_checksum_is_read_as_that(data: bytes, reason: st
     assert b"".join(kafka_parts(batch))[16:] == data[16:]
 
 
-def test_as_many_as_there_may_be_stay_within_a_body() -> None:
+def test_maximum_placeholder_count_fits_the_body_limit() -> None:
     count = KAFKA_RECORDS_MAX
     data = forged(kafka_batch(), attributes=1, count=count, last_offset_delta=count - 1)
     unpacked = unpack(CODEC_KAFKA, data, BODY_BYTES_MAX)

@@ -56,7 +56,7 @@ def seen(batches: list[Batch]) -> list[Seen]:
 
 
 @pytest.mark.parametrize("compression", [0, *PACKED])
-def test_what_stays_is_as_it_was_sent(compression: int) -> None:
+def test_kept_records_are_unchanged(compression: int) -> None:
     data = kafka_batch(SOME, producer=(7, 0, 3))
     if compression:
         packed = PACKED[compression](data[KAFKA_HEADER_SIZE:])
@@ -69,7 +69,7 @@ def test_what_stays_is_as_it_was_sent(compression: int) -> None:
         assert seen([made]) == [(7, timestamp, key, value, headers)]
 
 
-def test_what_would_outgrow_a_batch_when_compressed_again_is_not_compressed(
+def test_batch_too_large_when_recompressed_is_stored_uncompressed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     value = random.Random(0).randbytes(1000)
@@ -90,7 +90,7 @@ def test_a_stored_batch_may_unpack_to_the_whole_limit() -> None:
     assert records_in(batch, len(plain) - 1) is None
 
 
-def test_a_hole_goes_to_the_batch_behind_it() -> None:
+def test_offset_gap_is_assigned_to_the_following_batch() -> None:
     data = kafka_batch()
     made = rewritten(
         (ours(0, 2), b"\1\0"),
@@ -109,16 +109,14 @@ def test_a_hole_goes_to_the_batch_behind_it() -> None:
     assert seen(again) == seen(made)
 
 
-def test_of_what_cannot_be_read_no_part_stays() -> None:
+def test_undecodable_batch_is_never_partly_kept() -> None:
     with pytest.raises(WrongBitmap):
         rewritten((kafkas(forged(kafka_batch(), records=b"nonsense" * 3), 0), b"\1\0\1"))
 
 
 @pytest.mark.parametrize("compression", [0, *PACKED])
 @pytest.mark.parametrize("bitmap", [b"\1" * 40, b"\0\0\1\0\1\1\1\0" * 5], ids=["dense", "holes"])
-def test_single_records_are_picked_as_a_whole_read_has_them(
-    compression: int, bitmap: bytes
-) -> None:
+def test_picked_records_match_a_full_read(compression: int, bitmap: bytes) -> None:
     data = kafka_batch([*SOME * 13, (5, b"long", b"v" * 20_000, [])])
     if compression:
         records = PACKED[compression](data[KAFKA_HEADER_SIZE:])
@@ -132,6 +130,6 @@ def test_single_records_are_picked_as_a_whole_read_has_them(
 
 
 @pytest.mark.parametrize("records", [b"\x7f" * 200, b"\xff" * 200, b"\x7e" * 200, bytes(200)])
-def test_picking_from_nonsense_gives_placeholders(records: bytes) -> None:
+def test_picking_from_an_undecodable_batch_gives_placeholders(records: bytes) -> None:
     batch = kafkas(forged(kafka_batch([SOME[0]] * 20), records=records), 0)
     assert batch.records_at([19], is_decodable=True) == batch.records()[19:]

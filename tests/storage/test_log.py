@@ -134,7 +134,7 @@ def test_a_batch_for_another_offset_is_refused_and_nothing_written(
         log.append([batch(1)])
 
 
-def test_offsets_outside_are_refused(tmp_path: Path) -> None:
+def test_out_of_range_offsets_are_refused(tmp_path: Path) -> None:
     with Log.open(str(tmp_path)) as log:
         log.append(batches(0, 2))
         for offset in (-1, 3):
@@ -195,7 +195,7 @@ def test_a_roll_begins_a_segment_with_the_next_batch(tmp_path: Path) -> None:
         assert log.read(0, ALL) == batches(0, 3)
 
 
-def test_a_roll_with_nothing_behind_it_is_forgotten(tmp_path: Path) -> None:
+def test_roll_without_a_following_batch_is_forgotten(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         log.append(batches(0, 2))
         log.roll()
@@ -358,7 +358,7 @@ def test_a_log_without_a_checkpoint_syncs_a_segment_before_the_next_one(tmp_path
         assert f"{5:020d}.log" not in disk.synced
 
 
-def test_what_waits_for_a_sync_is_never_much(tmp_path: Path) -> None:
+def test_unsynced_bytes_are_bounded(tmp_path: Path) -> None:
     disk = WatchedDisk()
     half = SYNC_BYTES // 2
     with Log.open(f"{tmp_path}/log", files=disk, vouched=LogState()) as log:
@@ -389,7 +389,7 @@ def test_a_checkpointed_log_keeps_few_files_open_however_many_it_fills(tmp_path:
     assert len(os.listdir("/proc/self/fd")) == before
 
 
-def test_logs_that_share_what_stays_open_keep_no_more_than_one_alone(tmp_path: Path) -> None:
+def test_logs_sharing_idle_segments_stay_within_one_limit(tmp_path: Path) -> None:
     idle = IdleSegments(5)
     with (
         Log.open(f"{tmp_path}/a", SMALL, idle=idle) as first,
@@ -499,7 +499,7 @@ def test_a_read_takes_little_more_from_the_disk_than_it_returns(tmp_path: Path) 
 
 
 @pytest.mark.parametrize("body_size", [104, 5000])
-def test_what_was_read_takes_little_more_memory_than_its_bytes(
+def test_read_result_takes_little_more_memory_than_its_bytes(
     tmp_path: Path, body_size: int
 ) -> None:
     with Log.open(str(tmp_path)) as log:
@@ -521,7 +521,7 @@ def test_what_was_read_takes_little_more_memory_than_its_bytes(
     assert taken < 1.3 * size + objects
 
 
-def test_rot_in_a_sealed_segment_is_damage_when_it_is_read(tmp_path: Path) -> None:
+def test_corruption_in_a_sealed_segment_is_reported_on_read(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         log.append(batches(0, 12))
     path = tmp_path / stores(tmp_path)[1]

@@ -301,4 +301,4 @@ def offset_of(record: StoredRecord) -> int:
 
 
 LogThatDies.TestCase.settings = settings(max_examples=25, stateful_step_count=20)
-test_a_log_that_dies_is_a_prefix_of_the_list = LogThatDies.TestCase
+test_crashed_log_is_a_prefix_of_its_appends = LogThatDies.TestCase

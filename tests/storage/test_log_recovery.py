@@ -132,7 +132,7 @@ def test_a_hole_in_front_of_a_good_batch_is_damage(tmp_path: Path, hole: int) ->
 
 
 @pytest.mark.parametrize("distance", [2**20 - 5, 2**20 - 4, 2**20 - 3, 2**20 + 50, 2**21])
-def test_a_good_batch_is_found_however_far_behind(tmp_path: Path, distance: int) -> None:
+def test_valid_batch_is_found_at_any_distance_after_damage(tmp_path: Path, distance: int) -> None:
     config = LogConfig()
     written(tmp_path, 1, config)
     with store(tmp_path, 0).open("ab") as file:
@@ -149,7 +149,7 @@ def test_a_good_batch_in_the_wrong_place_is_damage(tmp_path: Path) -> None:
         Log.open(str(tmp_path), SMALL)
 
 
-def test_batches_inside_of_a_torn_batch_do_not_pass_for_ones_behind_it(tmp_path: Path) -> None:
+def test_batches_embedded_in_a_torn_batch_are_not_taken_as_later_ones(tmp_path: Path) -> None:
     config = LogConfig()
     for number, inner in enumerate((0, 1, 2, 100_000)):
         folder = tmp_path / str(number)
@@ -209,7 +209,7 @@ def test_files_of_other_names_are_left_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("garbage", [None, b"", b"x", bytes(8), b"\x01" * 64, os.urandom(4096)])
-def test_the_last_index_may_be_anything(tmp_path: Path, garbage: bytes | None) -> None:
+def test_last_index_content_does_not_matter(tmp_path: Path, garbage: bytes | None) -> None:
     written(tmp_path, 5)
     right = index(tmp_path, 0).read_bytes()
     index(tmp_path, 0).unlink()
@@ -222,7 +222,7 @@ def test_the_last_index_may_be_anything(tmp_path: Path, garbage: bytes | None) -
 
 @pytest.mark.parametrize("kept", [0, 1, 4, 5, 6, 12])
 @pytest.mark.parametrize("garble", [False, True])
-def test_a_vouched_log_is_exactly_what_was_vouched_for(
+def test_log_opens_exactly_at_its_checkpointed_state(
     tmp_path: Path, kept: int, garble: bool
 ) -> None:
     config = SMALL
@@ -251,7 +251,7 @@ def test_a_vouched_log_is_exactly_what_was_vouched_for(
 
 @pytest.mark.parametrize("base_offset", [0, 5, 10])
 @pytest.mark.parametrize("left", [None, 0, 1, 399])
-def test_a_vouched_segment_that_is_shorter_or_missing_is_damage_and_nothing_is_cut(
+def test_short_or_missing_checkpointed_segment_is_damage_and_nothing_is_cut(
     tmp_path: Path, base_offset: int, left: int | None
 ) -> None:
     state = written(tmp_path, 12)
@@ -269,7 +269,7 @@ def test_a_vouched_segment_that_is_shorter_or_missing_is_damage_and_nothing_is_c
     assert contents(tmp_path) == before
 
 
-def test_rot_in_the_newest_known_durable_bytes_is_damage_at_open(tmp_path: Path) -> None:
+def test_corruption_in_the_newest_durable_bytes_is_damage_at_open(tmp_path: Path) -> None:
     state = written(tmp_path, 3)
     data = bytearray(store(tmp_path, 0).read_bytes())
     data[-1] ^= 1
@@ -315,7 +315,7 @@ def test_a_checkpoint_from_before_a_trim_needs_the_files_it_lists(tmp_path: Path
         Log.open(str(tmp_path), SMALL, vouched=checkpoint)
 
 
-def test_a_vouched_log_may_begin_anywhere(tmp_path: Path) -> None:
+def test_checkpointed_log_may_start_at_any_offset(tmp_path: Path) -> None:
     state = written(tmp_path, 12)
     later = LogState(7, state.log_end_offset, state.segments[1:])
     with Log.open(str(tmp_path), SMALL, vouched=later) as log:

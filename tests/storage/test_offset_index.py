@@ -87,7 +87,7 @@ def test_an_index_grows_and_comes_back(path: Path) -> None:
     assert entries_in(path) == [*written, (3000, 3000 * INTERVAL)]
 
 
-def test_zeros_that_a_released_build_left_are_no_entries(path: Path) -> None:
+def test_zero_padding_from_a_released_build_is_ignored(path: Path) -> None:
     path.write_bytes((1 << 32 | 100).to_bytes(8, "little") + bytes(4088))
     index = opened(path)
     assert index.doubt is None
@@ -115,7 +115,7 @@ def test_sealing_writes_the_file_and_reading_goes_on(path: Path) -> None:
     index.close()
 
 
-def test_entries_behind_the_end_of_the_store_are_dropped(path: Path) -> None:
+def test_entries_past_the_end_of_the_store_are_dropped(path: Path) -> None:
     index = opened(path)
     for number in range(1, 6):
         index.add(number, number * INTERVAL)
@@ -148,7 +148,7 @@ def test_entries_behind_the_end_of_the_store_are_dropped(path: Path) -> None:
         "random",
     ],
 )
-def test_a_file_that_makes_no_sense_is_doubted_and_emptied(path: Path, garbage: bytes) -> None:
+def test_invalid_index_file_is_flagged_and_emptied(path: Path, garbage: bytes) -> None:
     path.write_bytes(garbage)
     index = opened(path)
     assert index.doubt is not None
@@ -167,7 +167,7 @@ def test_a_file_of_absurd_length_is_not_read(path: Path) -> None:
     assert path.stat().st_size == 0
 
 
-def test_replace_takes_the_place_of_everything(path: Path) -> None:
+def test_replace_overwrites_all_entries(path: Path) -> None:
     index = opened(path)
     for number in range(1, 600):
         index.add(number, number * INTERVAL)

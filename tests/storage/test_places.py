@@ -40,7 +40,9 @@ def places_of(batches: list[Batch]) -> dict[int, tuple[int, int]]:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_kept_records_keep_their_places(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_kept_records_keep_their_global_order_positions(
+    seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rng = random.Random(seed)
     batches = appended(rng)
     first = places_of(batches)
@@ -62,7 +64,7 @@ def test_kept_records_keep_their_places(seed: int, monkeypatch: pytest.MonkeyPat
         assert all(unplaced(batch).records() == batch.records() for batch in placed)
 
 
-def test_the_bytes_of_a_table() -> None:
+def test_position_table_encodes_to_the_expected_bytes() -> None:
     runs, body = [(12, 300, 0), (13, 300, 2), (17, 305, 0)], b"rows"
     data = b"\x0c\0\0\0" + bytes.fromhex("99 02cd012c00 010002 040500") + body
     assert with_places(runs, 10, body) == data

@@ -33,14 +33,14 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("name", FORBIDDEN)
-def test_what_would_change_something_is_an_error(folder: Path, name: str) -> None:
+def test_read_only_file_system_refuses_changes(folder: Path, name: str) -> None:
     with pytest.raises(OSError):  # noqa: PT011
         FORBIDDEN[name](str(folder))
     assert os.listdir(folder) == ["file"]
     assert (folder / "file").read_bytes() == b"four"
 
 
-def test_it_reads(folder: Path) -> None:
+def test_read_only_file_system_reads_files(folder: Path) -> None:
     file = READ_ONLY_FILES.open(f"{folder}/file")
     assert (file.size(), file.read_at(1, 10)) == (4, b"our")
     file.close()
@@ -61,7 +61,7 @@ def test_blocks_that_the_disk_lost_are_zeros(folder: Path, monkeypatch: pytest.M
     file.close()
 
 
-def test_many_may_look_and_nobody_writes_meanwhile(folder: Path) -> None:
+def test_read_only_lock_is_shared_and_excludes_writers(folder: Path) -> None:
     path = f"{folder}/file"
     first, second = READ_ONLY_FILES.lock(path), READ_ONLY_FILES.lock(path)
     with pytest.raises(FolderLocked):

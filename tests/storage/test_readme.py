@@ -25,7 +25,7 @@ def test_every_setting_is_on_the_page() -> None:
     assert rows == list(storage.LogConfig.__dataclass_fields__)
 
 
-def test_every_public_name_is_there_and_says_what_it_is() -> None:
+def test_every_public_name_exists_and_is_documented() -> None:
     for name in storage.__all__:
         value = getattr(storage, name)
         if callable(value):

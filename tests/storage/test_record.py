@@ -26,23 +26,23 @@ records = st.builds(
 )
 
 
-def test_a_record_becomes_these_bytes() -> None:
+def test_record_encodes_to_the_expected_bytes() -> None:
     assert encode_records([ALL_FIELDS]) == ALL_FIELDS_BODY
     assert encode_records([Record(None)]) == bytes.fromhex("91 94 c0 c0 c0 c0")
 
 
-def test_these_bytes_become_a_record() -> None:
+def test_expected_bytes_decode_to_a_record() -> None:
     assert decode_records(ALL_FIELDS_BODY) == [ALL_FIELDS]
     assert decode_records(bytes.fromhex("91 94 c0 c0 c0 c0")) == [Record(None)]
 
 
 @given(st.lists(records, max_size=20))
-def test_records_come_back_as_they_were(written: list[Record]) -> None:
+def test_records_round_trip(written: list[Record]) -> None:
     assert decode_records(memoryview(encode_records(written))) == written
 
 
 @given(st.lists(records, min_size=1, max_size=3), st.data())
-def test_no_truncation_of_a_body_is_a_body(written: list[Record], data: st.DataObject) -> None:
+def test_every_truncated_body_is_invalid(written: list[Record], data: st.DataObject) -> None:
     body = encode_records(written)
     with pytest.raises(CorruptBatch):
         decode_records(body[: data.draw(st.integers(0, len(body) - 1))])

@@ -112,7 +112,7 @@ def damage_in(log: Log) -> list[DamagedBatch]:
     return found
 
 
-def test_damage_says_where_it_is(copies: Copies) -> None:
+def test_damage_error_has_the_position(copies: Copies) -> None:
     wanted = copies.rot(BATCHES[70])
     with copies.open() as log, pytest.raises(DamagedBatch) as caught:
         log.read(BATCHES[70].base_offset, 1)
@@ -141,7 +141,7 @@ def test_damage_in_a_header_is_repaired_too(copies: Copies, byte: int) -> None:
     assert copies.is_right()
 
 
-def test_what_is_behind_the_segment_or_half_is_left_out_of_a_copy(copies: Copies) -> None:
+def test_repair_ignores_partial_batches_and_data_past_the_segment(copies: Copies) -> None:
     base = copies.state.segments[1][0]
     last = next(each for each in BATCHES if each.next_offset == base)
     copies.rot(last)
@@ -190,42 +190,42 @@ class TestBadCopies:
         with copies.open() as log, pytest.raises(BadCopy, match=match):
             log.mend(self.offset, data)
 
-    def test_rotten_itself(self, copies: Copies) -> None:
+    def test_corrupt_copy_is_refused(self, copies: Copies) -> None:
         data = bytearray(data_from(self.offset, 2))
         data[30] ^= 1
         self.refused(copies, bytes(data), "not begin with a batch at offset")
 
-    def test_empty(self, copies: Copies) -> None:
+    def test_empty_copy_is_refused(self, copies: Copies) -> None:
         self.refused(copies, b"", "not begin with a batch at offset")
 
-    def test_half_a_batch(self, copies: Copies) -> None:
+    def test_partial_batch_is_refused(self, copies: Copies) -> None:
         self.refused(copies, data_from(self.offset, 1)[:-1], "not begin with a batch at offset")
 
-    def test_of_another_offset(self, copies: Copies) -> None:
+    def test_copy_of_another_offset_is_refused(self, copies: Copies) -> None:
         self.refused(copies, data_from(self.offset + 1, 2), "not begin with a batch at offset")
 
-    def test_with_a_gap(self, copies: Copies) -> None:
+    def test_copy_with_a_gap_is_refused(self, copies: Copies) -> None:
         data = data_from(self.offset, 1) + bytes(BATCHES[72].data)
         self.refused(copies, data, "expected base offset")
 
-    def test_of_another_history(self, copies: Copies) -> None:
+    def test_copy_from_a_divergent_history_is_refused(self, copies: Copies) -> None:
         self.refused(copies, rebuilt(BATCHES[70], chain=b"x" * 16), "continue the hash chain")
 
-    def test_that_what_follows_does_not_continue(self, copies: Copies) -> None:
+    def test_copy_that_breaks_the_following_chain_is_refused(self, copies: Copies) -> None:
         other = rebuilt(BATCHES[70], body=bytes(len(BATCHES[70].body)))
         self.refused(copies, other, "does not continue the copy's")
 
-    def test_of_another_length(self, copies: Copies) -> None:
+    def test_copy_of_another_length_is_refused(self, copies: Copies) -> None:
         long = rebuilt(BATCHES[70], body=bytes(20_000))
         self.refused(copies, long, "length mismatch")
 
-    def test_that_ends_in_the_middle(self, copies: Copies) -> None:
+    def test_copy_that_ends_in_the_middle_is_refused(self, copies: Copies) -> None:
         base = next(base for base, _ in copies.state.segments if base > self.offset)
         last = next(each for each in BATCHES if each.next_offset == base)
         short = rebuilt(BATCHES[70], count=last.next_offset - self.offset)
         self.refused(copies, short, "length mismatch")
 
-    def test_where_no_batch_begins(self, copies: Copies) -> None:
+    def test_copy_where_no_batch_begins_is_refused(self, copies: Copies) -> None:
         several = next(each for each in BATCHES if each.span > 1)
         inside = build_batch(
             b"", count=1, base_offset=several.base_offset + 1, timestamp=0, max_timestamp=0
@@ -233,7 +233,7 @@ class TestBadCopies:
         with copies.open() as log, pytest.raises(BadCopy, match="no batch begins"):
             log.mend(inside.base_offset, bytes(inside.data))
 
-    def test_of_what_is_not_in_the_log(self, copies: Copies) -> None:
+    def test_copy_of_offsets_outside_the_log_is_refused(self, copies: Copies) -> None:
         with copies.open() as log, pytest.raises(OffsetOutOfRange):
             log.mend(log.log_end_offset, b"")
 
@@ -250,7 +250,7 @@ def rebuilt(batch: Batch, *, body: bytes | None = None, **changes: object) -> by
     return bytes(made.data)
 
 
-def test_damage_before_it_is_repaired_first(copies: Copies) -> None:
+def test_earlier_damage_is_repaired_first(copies: Copies) -> None:
     first = copies.rot(BATCHES[70])
     copies.rot(BATCHES[71])
     with copies.open() as log:
@@ -262,7 +262,7 @@ def test_damage_before_it_is_repaired_first(copies: Copies) -> None:
     assert copies.is_right()
 
 
-def test_of_two_damaged_places_both_are_named(copies: Copies) -> None:
+def test_both_of_two_damaged_ranges_are_reported(copies: Copies) -> None:
     copies.rot(BATCHES[5])
     copies.rot(BATCHES[25])
     with copies.open() as log:
@@ -282,7 +282,7 @@ class TestTheIndex:
             file.seek(8 * entry)
             file.write((int.from_bytes(file.read(8), "little") + 7).to_bytes(8, "little"))
 
-    def test_that_turns_wrong_at_run_time_is_rebuilt(self, copies: Copies) -> None:
+    def test_index_corrupted_at_run_time_is_rebuilt(self, copies: Copies) -> None:
         with copies.open() as log:
             right = (copies.folder / f"{0:020d}.index").read_bytes()
             self.wrong(copies, 3)
@@ -292,7 +292,7 @@ class TestTheIndex:
         assert (copies.folder / f"{0:020d}.index").read_bytes() == right
         assert copies.is_right()
 
-    def test_that_is_wrong_beside_damage_hides_neither(self, copies: Copies) -> None:
+    def test_wrong_index_next_to_damage_hides_neither(self, copies: Copies) -> None:
         damaged = BATCHES[30]
         with copies.open() as log:
             self.wrong(copies, 2)
@@ -306,7 +306,7 @@ class TestTheIndex:
             assert log.read(0, ALL) == BATCHES
         assert copies.is_right()
 
-    def test_that_leads_to_damage_is_right(self, copies: Copies) -> None:
+    def test_index_pointing_at_damage_is_not_wrong(self, copies: Copies) -> None:
         """One entry per batch: each damaged batch is where an entry points."""
         folder = copies.folder.with_name("dense")
         config = LogConfig(index_interval_bytes=1)
@@ -351,7 +351,7 @@ class TestAtOpen:
         with copies.open() as log, pytest.raises(AssertionError, match="newest batch"):
             log.append_records([Record(b"value")], timestamp=1)
 
-    def test_a_damaged_end_is_refused_by_who_cannot_mend_it(self, copies: Copies) -> None:
+    def test_damaged_end_is_refused_when_repair_is_unavailable(self, copies: Copies) -> None:
         copies.rot(BATCHES[-1])
         with pytest.raises(DamagedBatch):
             Log.open(str(copies.folder), CONFIG, vouched=copies.state)
@@ -376,7 +376,7 @@ class TestAtOpen:
             assert log.sync() == copies.state
         assert copies.is_right()
 
-    def test_an_index_lost_beside_damage_is_complete_after_mending(self, copies: Copies) -> None:
+    def test_index_lost_next_to_damage_is_complete_after_repair(self, copies: Copies) -> None:
         base, _ = copies.state.segments[-1]
         index = copies.folder / f"{base:020d}.index"
         right = index.read_bytes()
@@ -387,7 +387,7 @@ class TestAtOpen:
         assert index.read_bytes() == right
 
 
-def test_what_was_trimmed_but_is_still_in_its_file_is_repaired_too(copies: Copies) -> None:
+def test_trimmed_data_still_in_its_file_is_repaired_too(copies: Copies) -> None:
     copies.rot(BATCHES[3])
     with copies.open() as log:
         log.trim(BATCHES[10].base_offset)
@@ -397,7 +397,7 @@ def test_what_was_trimmed_but_is_still_in_its_file_is_repaired_too(copies: Copie
     assert copies.is_right()
 
 
-def test_a_good_batch_of_another_history_is_found_and_mended(copies: Copies) -> None:
+def test_divergent_batch_with_valid_crc_is_repaired(copies: Copies) -> None:
     """As a disk leaves it that put a block of an older life there: only the chain tells."""
     base, _ = copies.state.segments[1]
     first = next(number for number, each in enumerate(BATCHES) if each.base_offset == base)
@@ -415,7 +415,7 @@ def test_a_good_batch_of_another_history_is_found_and_mended(copies: Copies) -> 
 
 
 class TestARangeOfASegment:
-    def test_is_sound_where_no_damage_reaches_into_it(self, copies: Copies) -> None:
+    def test_range_without_damage_is_intact(self, copies: Copies) -> None:
         damage = copies.rot(BATCHES[70])
         base, size = next(each for each in copies.state.segments if each[0] == damage.base_offset)
         end = damage.position + BATCHES[70].size
@@ -427,7 +427,7 @@ class TestARangeOfASegment:
                     log.check(base, start, stop - start)
                 assert caught.value.offset == damage.offset
 
-    def test_of_a_segment_that_is_gone_is_out_of_range(self, copies: Copies) -> None:
+    def test_range_of_a_removed_segment_is_out_of_range(self, copies: Copies) -> None:
         with copies.open() as log:
             log.trim(log.log_end_offset)
             with pytest.raises(OffsetOutOfRange):
@@ -504,7 +504,7 @@ def test_a_log_that_cuts_torn_tails_does_not_take_a_bad_block_for_one(tmp_path: 
     assert (folder / f"{0:020d}.log").stat().st_size == size
 
 
-def test_a_disk_that_does_not_take_the_copy_leaves_damage_and_a_log_that_works(
+def test_failed_repair_write_leaves_the_damage_and_a_working_log(
     copies: Copies, bad_sectors: BadSectors
 ) -> None:
     base, _ = copies.state.segments[2]
@@ -522,7 +522,7 @@ def test_a_disk_that_does_not_take_the_copy_leaves_damage_and_a_log_that_works(
     assert copies.is_right()
 
 
-def test_a_wrong_index_costs_nothing_but_time_where_there_is_no_room_for_a_right_one(
+def test_wrong_index_only_slows_reads_when_there_is_no_space_to_rebuild(
     copies: Copies,
 ) -> None:
     index = copies.folder / f"{0:020d}.index"

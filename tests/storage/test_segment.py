@@ -106,7 +106,7 @@ def test_an_active_segment_reads_what_was_just_appended(tmp_path: Path) -> None:
     segment.close()
 
 
-def test_a_read_takes_what_fits_and_one_at_least(folder: Path, batches: list[Batch]) -> None:
+def test_read_returns_what_fits_and_at_least_one_batch(folder: Path, batches: list[Batch]) -> None:
     segment = opened(folder, batches)
     for bytes_max in (-1, 0, 1, 500, 5000, 10**9):
         for start in (0, 1, 77, COUNT - 1):
@@ -226,7 +226,7 @@ def test_a_missing_index_is_built_as_it_was_and_logged_once(
     assert len(caplog.records) == 1
 
 
-def test_a_store_that_is_rotten_anywhere_is_damaged_there_and_good_elsewhere(
+def test_corrupt_store_is_damaged_only_at_the_corruption(
     folder: Path, batches: list[Batch]
 ) -> None:
     position = sum(b.size for b in batches[:120])

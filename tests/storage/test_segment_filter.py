@@ -17,7 +17,7 @@ def kept(tmp_path: Path) -> Path:
     return tmp_path / "f"
 
 
-def test_a_filter_says_what_is_certainly_not_there(kept: Path) -> None:
+def test_filter_has_no_false_negatives_and_few_false_positives(kept: Path) -> None:
     found = load_filter(str(kept), b"me")
     assert found is not None
     assert (found.base_offset, found.end_offset) == (100, 1100)
@@ -25,7 +25,7 @@ def test_a_filter_says_what_is_certainly_not_there(kept: Path) -> None:
     assert sum(b"x%d" % number in found for number in range(10_000)) < 100
 
 
-def test_only_what_was_written_is_used(kept: Path) -> None:
+def test_only_an_unmodified_filter_file_is_used(kept: Path) -> None:
     data = kept.read_bytes()
     assert load_filter(str(kept), b"you") is None
     assert load_filter(f"{kept}x", b"me") is None

@@ -50,7 +50,7 @@ def test_a_scan_reads_no_more_than_a_chunk_at_a_time(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("chunk_bytes", [1, 150, 10**6])
-def test_a_scan_yields_what_is_good_before_it_raises(tmp_path: Path, chunk_bytes: int) -> None:
+def test_scan_yields_valid_batches_before_it_raises(tmp_path: Path, chunk_bytes: int) -> None:
     written = batches(5, 5, 5)
     store = stored(tmp_path, written)
     bad_position = written[0].size + written[1].size

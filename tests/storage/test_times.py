@@ -52,7 +52,7 @@ timestamps_of_records = st.lists(st.integers(0, 40), max_size=40)
 
 @settings(max_examples=60)
 @given(timestamps_of_records, st.integers(0, 40), timestamps_of_records, st.sampled_from([0, 99]))
-def test_it_is_what_a_scan_finds(tmp_path_factory, first, split, second, appended) -> None:
+def test_time_lookup_matches_a_scan(tmp_path_factory, first, split, second, appended) -> None:
     folder = tmp_path_factory.mktemp("log") / str(next(folders))
     with Log.open(str(folder), SMALL) as log:
         fill(log, first, appended)
@@ -68,7 +68,7 @@ def test_it_is_what_a_scan_finds(tmp_path_factory, first, split, second, appende
             assert log.find_timestamp(wanted) == expected(first + second, wanted)
 
 
-def test_from_an_offset_on(tmp_path: Path) -> None:
+def test_time_lookup_starts_from_an_offset(tmp_path: Path) -> None:
     timestamps = [5, 9, 1, 2, 3, 4, 5, 6, 7, 8] * 3
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, timestamps)
@@ -84,7 +84,7 @@ def test_from_an_offset_on(tmp_path: Path) -> None:
             log.find_timestamp(0, 31)
 
 
-def test_sealed_segments_have_a_file_and_nothing_is_walked(tmp_path: Path, monkeypatch) -> None:
+def test_sealed_segments_have_a_time_index_and_are_not_scanned(tmp_path: Path, monkeypatch) -> None:
     timestamps = list(range(100, 140))
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, timestamps)
@@ -157,7 +157,7 @@ def test_any_flipped_bit_is_noticed(tmp_path: Path) -> None:
         assert path.read_bytes() == good
 
 
-def test_the_index_of_another_life_of_the_segment_is_not_believed(tmp_path: Path) -> None:
+def test_time_index_of_an_earlier_segment_version_is_not_trusted(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, [1, 2, 3])
         vouched = log.sync()
@@ -171,7 +171,7 @@ def test_the_index_of_another_life_of_the_segment_is_not_believed(tmp_path: Path
         assert log.find_timestamp(4) == 3
 
 
-def test_the_log_of_the_same_length_again_is_another_one(tmp_path: Path) -> None:
+def test_log_rewritten_to_the_same_length_gets_a_new_time_index(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, [1, 2, 3])
         vouched = log.sync()
@@ -183,7 +183,7 @@ def test_the_log_of_the_same_length_again_is_another_one(tmp_path: Path) -> None
         assert log.find_timestamp(4) == 3
 
 
-def test_a_trimmed_segment_takes_its_time_index_along(tmp_path: Path) -> None:
+def test_time_index_is_removed_with_its_trimmed_segment(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, list(range(40)))
         before = len(times_files(tmp_path))
@@ -193,7 +193,7 @@ def test_a_trimmed_segment_takes_its_time_index_along(tmp_path: Path) -> None:
         assert 0 < len(times_files(tmp_path)) < before
 
 
-def test_damage_on_the_way_is_told(tmp_path: Path) -> None:
+def test_damage_found_during_a_lookup_is_reported(tmp_path: Path) -> None:
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, list(range(40)))
         state = log.sync()
@@ -209,7 +209,7 @@ def test_damage_on_the_way_is_told(tmp_path: Path) -> None:
         assert caught.value.path == str(store)
 
 
-def test_an_index_of_another_segment_is_none(tmp_path: Path) -> None:
+def test_time_index_of_another_segment_is_ignored(tmp_path: Path) -> None:
     index = TimeIndex(100)
     index.add(0, 0, 7)
     index.add(1, 100, 9)

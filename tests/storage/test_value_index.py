@@ -74,7 +74,7 @@ def test_entries_are_found_in_both_directions(open_index) -> None:
     assert look(index, b"\6", b"\7", is_reverse=True).hits == []
 
 
-def test_it_outlives_its_process(open_index, path: Path) -> None:
+def test_tree_survives_its_process(open_index, path: Path) -> None:
     index = open_index(backfill=True)
     fill(index, 50)
     assert (path / "backfilling").exists()
@@ -114,7 +114,7 @@ def test_a_tree_takes_over_the_file_of_another(open_index, path: Path, backfill:
 @pytest.mark.parametrize(
     "damage", ["cut", "empty", "short", "garbage", "zeros", "pages", "identity", "boot"]
 )
-def test_what_is_not_as_written_is_begun_anew(
+def test_damaged_tree_is_reset(
     open_index, path: Path, damage: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     index = open_index(backfill=damage == "boot")
@@ -175,7 +175,7 @@ def pages(data: bytes, flag: int) -> Iterator[int]:
 
 
 @pytest.mark.parametrize("kind", ["leaf", "branch"])
-def test_rot_in_a_page_is_found_by_the_check(open_index, path: Path, kind: str) -> None:
+def test_check_finds_a_corrupt_page(open_index, path: Path, kind: str) -> None:
     index = open_index()
     fill(index, 5000)
     index.close()
@@ -195,7 +195,7 @@ def test_rot_in_a_page_is_found_by_the_check(open_index, path: Path, kind: str) 
         check(index)
 
 
-def test_a_page_that_lmdb_refuses_spoils_no_other_look(open_index, path: Path) -> None:
+def test_page_refused_by_lmdb_affects_no_other_lookup(open_index, path: Path) -> None:
     index = open_index()
     fill(index, 5000)
     index.close()
@@ -210,7 +210,7 @@ def test_a_page_that_lmdb_refuses_spoils_no_other_look(open_index, path: Path) -
     assert offsets(look(index, value_of(7), value_of(8))) == list(range(7, 5000, 10))
 
 
-def test_a_look_waits_for_no_writer_and_sees_whole_transactions(open_index) -> None:
+def test_lookup_waits_for_no_writer_and_sees_whole_transactions(open_index) -> None:
     index = open_index(backfill=True)
     seen: list[tuple[int, int]] = []
     is_over = threading.Event()

@@ -103,7 +103,7 @@ def assert_whole(index: ValueIndex) -> None:
     check(index)
 
 
-def test_a_kill_at_any_write_leaves_what_was_committed(steps: list[Step], tmp_path: Path) -> None:
+def test_kill_at_any_write_keeps_committed_entries(steps: list[Step], tmp_path: Path) -> None:
     came_to = [
         reopened(tmp_path / str(count), written(steps[:count])) for count in range(len(steps) + 1)
     ]

@@ -33,14 +33,14 @@ def terms(wal: Wal) -> list[int]:
 
 
 class TestNew:
-    def test_it_is_empty(self, wal: Wal) -> None:
+    def test_new_wal_is_empty(self, wal: Wal) -> None:
         assert (wal.first_index, wal.last_index, wal.last_term) == (1, 0, 0)
         assert (wal.term, wal.vote) == (0, None)
         assert (wal.lsn, wal.durable_lsn, wal.durable_index, wal.pending_bytes) == (0, 0, 0, 0)
         assert wal.begin_flush() is None
         assert wal.read(1, 1000) == []
 
-    def test_it_begins_behind_what_a_checkpoint_covers(self, folder: str) -> None:
+    def test_new_wal_starts_after_the_checkpoint(self, folder: str) -> None:
         wal = Wal.open(folder, after=41, after_term=7)
         assert (wal.first_index, wal.last_index, wal.last_term) == (42, 41, 7)
         assert wal.term_at(41) == 7
@@ -61,12 +61,12 @@ class TestAppend:
         with pytest.raises(ValueError, match="does not follow"):
             wal.append(index, 1, b"")
 
-    def test_an_entry_that_recovery_would_not_believe_is_refused(self, wal: Wal) -> None:
+    def test_entry_that_recovery_would_reject_is_refused(self, wal: Wal) -> None:
         with pytest.raises(ValueError, match="exceeds"):
             wal.append(1, 1, bytes(PAYLOAD_BYTES_MAX + 1))
         assert (wal.last_index, wal.lsn) == (0, 0)
 
-    def test_what_waits_is_counted_in_frames(self, wal: Wal) -> None:
+    def test_pending_bytes_are_counted_in_frames(self, wal: Wal) -> None:
         append(wal, 2, size=100)
         wal.set_hard_state(3, "node-1")
         wal.truncate(2)
@@ -82,7 +82,7 @@ class TestAppend:
 
 
 class TestRead:
-    def test_it_stops_before_passing_the_size(self, wal: Wal) -> None:
+    def test_read_stops_before_exceeding_the_size_limit(self, wal: Wal) -> None:
         append(wal, 10, size=100)
         found = wal.read(3, 4 * frame_size(100))
         assert found is not None
@@ -91,16 +91,16 @@ class TestRead:
         assert found is not None
         assert [entry.index for entry in found] == [3, 4, 5]
 
-    def test_one_entry_comes_however_large(self, wal: Wal) -> None:
+    def test_read_returns_one_entry_however_large(self, wal: Wal) -> None:
         append(wal, 2, size=1000)
         assert wal.read(1, 0) == [Entry(b"1/1".ljust(1000, b"."), 1, 1)]
 
-    def test_it_stops_before_the_end_given(self, wal: Wal) -> None:
+    def test_read_stops_before_the_given_end(self, wal: Wal) -> None:
         append(wal, 10)
         assert [entry.index for entry in wal.read(3, 10_000, 6) or ()] == [3, 4, 5]
         assert wal.read(6, 10_000, 6) == []
 
-    def test_behind_the_last_entry_there_is_nothing(self, wal: Wal) -> None:
+    def test_read_after_the_last_entry_is_empty(self, wal: Wal) -> None:
         append(wal, 2)
         assert wal.read(3, 10_000) == []
         assert wal.load(3, 10_000)() == []
@@ -115,7 +115,7 @@ class TestRead:
 
 
 class TestTermAt:
-    def test_it_knows_each_entry_and_the_one_before_the_first(self, wal: Wal) -> None:
+    def test_term_is_known_for_each_entry_and_the_one_before_the_first(self, wal: Wal) -> None:
         append(wal, 2, term=1)
         append(wal, 3, term=4)
         assert wal.term_at(0) == 0
@@ -126,14 +126,14 @@ class TestTermAt:
         assert wal.last_term == 5
 
     @pytest.mark.parametrize("index", [-1, 3])
-    def test_outside_of_the_log_it_is_refused(self, wal: Wal, index: int) -> None:
+    def test_index_outside_the_log_is_refused(self, wal: Wal, index: int) -> None:
         append(wal, 2)
         with pytest.raises(ValueError, match="outside"):
             wal.term_at(index)
 
 
 class TestTruncate:
-    def test_it_drops_the_entry_and_those_behind(self, wal: Wal) -> None:
+    def test_truncate_drops_the_entry_and_later_ones(self, wal: Wal) -> None:
         append(wal, 5)
         wal.truncate(3)
         assert wal.last_index == 2
@@ -142,14 +142,14 @@ class TestTruncate:
         assert wal.read(3, 1000) == [Entry(b"2/3.......", 3, 2)]
 
     @pytest.mark.parametrize("from_index", [10, 14])
-    def test_outside_of_the_log_it_is_refused(self, folder: str, from_index: int) -> None:
+    def test_index_outside_the_log_is_refused(self, folder: str, from_index: int) -> None:
         wal = Wal.open(folder, after=10, after_term=1)
         append(wal, 3)
         with pytest.raises(ValueError, match="cannot truncate"):
             wal.truncate(from_index)
         wal.close()
 
-    def test_all_entries_can_go(self, wal: Wal) -> None:
+    def test_truncate_can_remove_all_entries(self, wal: Wal) -> None:
         append(wal, 3)
         flush(wal)
         wal.truncate(1)
@@ -157,7 +157,7 @@ class TestTruncate:
 
 
 class TestDurableIndex:
-    def test_it_moves_when_a_flush_ends(self, wal: Wal) -> None:
+    def test_durable_index_advances_when_a_flush_ends(self, wal: Wal) -> None:
         append(wal, 3)
         taken = wal.begin_flush()
         assert taken is not None
@@ -169,7 +169,7 @@ class TestDurableIndex:
         flush(wal)
         assert (wal.durable_index, wal.durable_lsn) == (5, 5)
 
-    def test_a_truncation_lowers_it_at_once(self, wal: Wal) -> None:
+    def test_truncation_lowers_the_durable_index_immediately(self, wal: Wal) -> None:
         append(wal, 5)
         flush(wal)
         wal.truncate(3)
@@ -214,7 +214,7 @@ class TestDurableIndex:
 
 
 class TestFlush:
-    def test_only_one_is_in_flight(self, wal: Wal) -> None:
+    def test_only_one_flush_is_in_flight(self, wal: Wal) -> None:
         append(wal, 1)
         taken = wal.begin_flush()
         assert taken is not None
@@ -225,7 +225,7 @@ class TestFlush:
         wal.end_flush(taken)
         assert wal.begin_flush() is not None
 
-    def test_it_is_one_write_and_one_sync(self) -> None:
+    def test_flush_is_one_write_and_one_sync(self) -> None:
         disk = MemoryFiles()
         wal = Wal.open("data/wal", files=disk)
         wal.set_hard_state(1, "a")
@@ -297,7 +297,7 @@ def test_the_loop_never_touches_the_disk(folder: str, monkeypatch: pytest.Monkey
 
 
 class TestHardState:
-    def test_it_is_there_again(self, folder: str) -> None:
+    def test_hard_state_survives_a_restart(self, folder: str) -> None:
         wal = Wal.open(folder)
         wal.set_hard_state(5, "node-2")
         assert (wal.term, wal.vote, wal.lsn) == (5, "node-2", 1)
@@ -312,7 +312,7 @@ class TestHardState:
         assert (third.term, third.vote) == (6, None)
         third.close()
 
-    def test_it_survives_the_segment_it_was_written_in(self, folder: str) -> None:
+    def test_hard_state_outlives_the_segment_it_was_written_in(self, folder: str) -> None:
         wal = Wal.open(folder, segment_bytes_max=500)
         wal.set_hard_state(5, "zoë")
         for _ in range(30):
@@ -389,7 +389,7 @@ class TestDrop:
             flush(wal)
         return wal
 
-    def test_whole_segments_go(self, folder: str) -> None:
+    def test_drop_removes_whole_segments(self, folder: str) -> None:
         wal = self.open_with_segments(folder)
         assert list_segments(OS_FILES, folder) == [1, 2, 3, 4, 5]
         wal.drop_before(4)()
@@ -403,7 +403,7 @@ class TestDrop:
             wal.term_at(11)
         wal.close()
 
-    def test_the_newest_one_stays(self, folder: str) -> None:
+    def test_drop_keeps_the_newest_segment(self, folder: str) -> None:
         wal = self.open_with_segments(folder)
         wal.drop_before(21)()
         assert (list_segments(OS_FILES, folder), wal.first_index) == ([5], 17)
@@ -418,7 +418,7 @@ class TestDrop:
         assert list_segments(OS_FILES, folder) == [3, 4, 5]
         wal.close()
 
-    def test_the_rest_is_there_after_a_start(self, folder: str) -> None:
+    def test_remaining_entries_survive_a_restart(self, folder: str) -> None:
         wal = self.open_with_segments(folder)
         wal.drop_before(13)()
         wal.close()
@@ -429,7 +429,7 @@ class TestDrop:
         assert [entry.index for entry in again.load(13, 10_000)()] == list(range(13, 21))
         again.close()
 
-    def test_a_log_that_begins_behind_the_checkpoint_is_damaged(self, folder: str) -> None:
+    def test_log_that_starts_after_the_checkpoint_is_damaged(self, folder: str) -> None:
         wal = self.open_with_segments(folder)
         wal.drop_before(13)()
         wal.close()
@@ -446,7 +446,7 @@ class TestDrop:
         assert again.first_index == 9
         again.close()
 
-    def test_behind_the_log_is_refused(self, wal: Wal) -> None:
+    def test_drop_past_the_end_of_the_log_is_refused(self, wal: Wal) -> None:
         append(wal, 3)
         with pytest.raises(ValueError, match="past the log's end"):
             wal.drop_before(5)
@@ -493,7 +493,7 @@ class TestMemory:
         assert wal.read(92, 1) is not None
         wal.close()
 
-    def test_what_is_not_durable_stays(self, folder: str) -> None:
+    def test_non_durable_entries_stay_in_memory(self, folder: str) -> None:
         wal = Wal.open(folder, cache_bytes_max=10_000)
         append(wal, 20, size=1000)
         taken = wal.begin_flush()
@@ -519,7 +519,7 @@ class TestMemory:
 
 
 class TestBytesBetween:
-    def test_in_memory_it_is_exact(self, wal: Wal) -> None:
+    def test_byte_count_is_exact_in_memory(self, wal: Wal) -> None:
         append(wal, 3, size=100)
         append(wal, 3, size=999)
         assert wal.bytes_between(0, 3) == 3 * frame_size(100)
@@ -528,7 +528,7 @@ class TestBytesBetween:
         assert wal.bytes_between(5, 2) == 0
         assert wal.bytes_between(-7, 600) == 3 * frame_size(100) + 3 * frame_size(999)
 
-    def test_after_a_truncation_only_what_is_left_counts(self, wal: Wal) -> None:
+    def test_byte_count_excludes_truncated_entries(self, wal: Wal) -> None:
         append(wal, 6, size=100)
         wal.truncate(3)
         append(wal, 1, size=500)

@@ -99,7 +99,7 @@ class TestRewritten:
         assert read_all(wal, 1, 151, 1_000_000) == expected(range(1, 151))
         wal.close()
 
-    def test_entries_are_those_of_the_time_of_planning(self, tmp_path: Path) -> None:
+    def test_load_returns_the_entries_as_of_planning(self, tmp_path: Path) -> None:
         wal = rewritten(str(tmp_path / "wal"))
         read = wal.load(85, 1_000_000, 121)
         wal.truncate(70)
@@ -109,7 +109,7 @@ class TestRewritten:
         wal.close()
 
 
-def test_a_truncation_that_waits_hides_the_entries_on_disk(tmp_path: Path) -> None:
+def test_pending_truncation_hides_entries_on_disk(tmp_path: Path) -> None:
     wal = Wal.open(str(tmp_path / "wal"), cache_bytes_max=CACHE_NOTHING)
     append(wal, range(1, 101), term=1)
     flush(wal)
@@ -155,7 +155,7 @@ class TestDropped:
         assert wal.first_index == 90
         wal.close()
 
-    def test_a_load_returns_what_is_before_the_files_that_are_gone(self, tmp_path: Path) -> None:
+    def test_load_returns_the_entries_before_removed_files(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         wal = rewritten(str(folder))
         read = wal.load(10, 1_000_000)
@@ -192,7 +192,7 @@ class TestLocations:
         assert 0 <= behind < LOCATION_BYTES + 10 * frame_size(500)
         wal.close()
 
-    def test_after_a_start_the_first_read_finds_the_way_for_the_next(self, tmp_path: Path) -> None:
+    def test_first_read_after_a_start_caches_locations_for_the_next(self, tmp_path: Path) -> None:
         folder = str(tmp_path / "wal")
         wal = Wal.open(folder, segment_bytes_max=1, cache_bytes_max=CACHE_NOTHING)
         append(wal, range(1, 2001), term=1, size=500)
@@ -208,7 +208,7 @@ class TestLocations:
         assert 0 <= (1501 - piece.nearest.entry) * frame_size(500) < 2 * LOCATION_BYTES
         wal.close()
 
-    def test_they_are_bounded_and_the_oldest_go_first(self) -> None:
+    def test_locations_are_bounded_and_the_oldest_are_evicted_first(self) -> None:
         locations = Locations(count_max=10)
         for sequence in range(20):
             some = [Location(1 + n, n * LOCATION_BYTES) for n in range(4)]
@@ -220,7 +220,7 @@ class TestLocations:
             Location(3, 2 * LOCATION_BYTES),
         )
 
-    def test_close_ones_are_not_kept(self) -> None:
+    def test_nearby_locations_are_not_kept(self) -> None:
         locations = Locations()
         locations.add((1, 0), [Location(n, n * 100) for n in range(1000)])
         assert len(locations) == 4
@@ -229,7 +229,7 @@ class TestLocations:
 
 
 class TestBytesBetween:
-    def test_on_disk_it_is_close(self, tmp_path: Path) -> None:
+    def test_byte_count_is_approximate_on_disk(self, tmp_path: Path) -> None:
         folder = str(tmp_path / "wal")
         wal = Wal.open(folder, segment_bytes_max=300_000, cache_bytes_max=100_000)
         size = 0

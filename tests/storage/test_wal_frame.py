@@ -46,12 +46,12 @@ def encode(*entries: Entry, seed: int = SEED, known_durable: int = 0) -> bytes:
     return b"".join(encoder.buffers())
 
 
-def test_an_entry_becomes_these_bytes() -> None:
+def test_entry_encodes_to_the_expected_bytes() -> None:
     assert encode(Entry(b"hello", 7, 3), known_durable=80) == ENTRY_FRAME
     assert crc32c(ENTRY_FRAME[4:45]) == int.from_bytes(ENTRY_FRAME[:4], "little")
 
 
-def test_these_bytes_become_an_entry(tmp_path: Path) -> None:
+def test_expected_bytes_decode_to_an_entry(tmp_path: Path) -> None:
     reader = WalFrameReader(file_of(tmp_path, ENTRY_FRAME), SEED, position=0)
     assert reader.next() == WalFrame(FrameKind.ENTRY, 7, 3, 80, b"hello")
     assert reader.position == len(ENTRY_FRAME) == frame_size(5)
@@ -84,13 +84,13 @@ def test_no_flipped_bit_goes_unnoticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("length", range(len(ENTRY_FRAME)))
-def test_a_frame_that_ends_early_is_none(tmp_path: Path, length: int) -> None:
+def test_truncated_frame_is_invalid(tmp_path: Path, length: int) -> None:
     file = file_of(tmp_path, ENTRY_FRAME[:length])
     assert WalFrameReader(file, SEED, position=0).next() is None
     assert WalFrameReader(file, SEED, position=0).next_entries(7) == ([], [])
 
 
-def test_a_length_is_compared_with_the_file_before_memory_is_given_to_it(tmp_path: Path) -> None:
+def test_length_is_checked_against_the_file_before_allocating(tmp_path: Path) -> None:
     whole = bytearray(ENTRY_FRAME)
     whole[4:8] = (60 << 20).to_bytes(4, "little")
     file = file_of(tmp_path, bytes(whole))
@@ -103,13 +103,13 @@ def test_a_length_is_compared_with_the_file_before_memory_is_given_to_it(tmp_pat
         tracemalloc.stop()
 
 
-def test_zeros_are_no_frame_even_for_seed_zero(tmp_path: Path) -> None:
+def test_zeros_are_not_a_frame_even_for_seed_zero(tmp_path: Path) -> None:
     file = file_of(tmp_path, bytes(400))
     assert read_seed(file) == 0
     assert WalFrameReader(file, 0, position=0).next() is None
 
 
-def test_a_frame_of_another_file_is_none(tmp_path: Path) -> None:
+def test_frame_of_another_file_is_invalid(tmp_path: Path) -> None:
     file = file_of(tmp_path, encode(Entry(b"other", 1, 1), seed=SEED + 1))
     assert WalFrameReader(file, SEED, position=0).next() is None
 
@@ -160,29 +160,31 @@ def test_locations_are_those_of_entries_and_far_enough_apart(tmp_path: Path) -> 
 
 
 class TestDurableMark:
-    def test_a_later_frame_that_vouches_is_found(self, tmp_path: Path) -> None:
+    def test_later_frame_with_a_durable_mark_is_found(self, tmp_path: Path) -> None:
         late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(16) + late)
         assert find_durable_mark(file, SEED, 0, file.size()) == 16
 
-    def test_a_frame_vouches_for_nothing_behind_what_was_durable(self, tmp_path: Path) -> None:
+    def test_durable_mark_covers_only_what_was_durable(self, tmp_path: Path) -> None:
         late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(16) + late)
         assert find_durable_mark(file, SEED, 8, file.size()) is None
 
-    def test_a_frame_inside_a_payload_of_another_file_is_not_believed(self, tmp_path: Path) -> None:
+    def test_foreign_frame_inside_a_payload_is_ignored(self, tmp_path: Path) -> None:
         forged = encode(Entry(b"forged", 9, 9), seed=SEED + 1, known_durable=48)
         file = file_of(tmp_path, bytes(48) + forged)
         assert find_durable_mark(file, SEED, 0, file.size()) is None
 
-    def test_a_garbled_frame_is_not_believed(self, tmp_path: Path) -> None:
+    def test_garbled_frame_is_ignored(self, tmp_path: Path) -> None:
         late = bytearray(encode(Entry(b"late", 2, 1), known_durable=8))
         late[41] ^= 1
         file = file_of(tmp_path, bytes(16) + late)
         assert find_durable_mark(file, SEED, 0, file.size()) is None
 
     @pytest.mark.parametrize("gap", [262_136, 262_144, 262_152, 1_000_000])
-    def test_it_is_found_wherever_the_search_windows_meet(self, tmp_path: Path, gap: int) -> None:
+    def test_durable_mark_is_found_across_search_window_boundaries(
+        self, tmp_path: Path, gap: int
+    ) -> None:
         late = encode(Entry(b"late", 2, 1), known_durable=8)
         file = file_of(tmp_path, bytes(gap) + late)
         assert find_durable_mark(file, SEED, 0, file.size()) == gap

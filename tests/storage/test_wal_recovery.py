@@ -171,9 +171,7 @@ class TestRot:
             return damaged
         return None
 
-    def test_a_flipped_bit_below_what_a_later_frame_vouches_for_is_damage(
-        self, tmp_path: Path
-    ) -> None:
+    def test_flipped_bit_below_a_durable_mark_is_damage(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         begin, second = self.make(folder)
         path = segment(folder)
@@ -257,12 +255,12 @@ class TestHeaderThatMakesNoSense:
             {"last_index": 3, "extents": ((1, 1, -8, 9),)},
         ],
     )
-    def test_is_damage(self, tmp_path: Path, changes: dict[str, Any]) -> None:
+    def test_invalid_header_is_damage(self, tmp_path: Path, changes: dict[str, Any]) -> None:
         header = msgspec.structs.replace(first_header(0, 0), **changes)
         damaged = self.opened(tmp_path / "wal", msgspec.msgpack.encode(header))
         assert (damaged.path, damaged.position) == (str(segment(tmp_path / "wal")), 0)
 
-    def test_with_a_vote_that_is_no_text_is_damage(self, tmp_path: Path) -> None:
+    def test_header_with_a_non_text_vote_is_damage(self, tmp_path: Path) -> None:
         header = msgspec.structs.replace(first_header(0, 0), vote="?")
         payload = msgspec.msgpack.encode(header).replace(b"?", b"\xff")
         assert "cannot decode" in self.opened(tmp_path / "wal", payload).reason
@@ -284,14 +282,14 @@ class TestSealedSegments:
         return caught.value
 
     @pytest.mark.parametrize("cut", [1, 56, 5 * 56])
-    def test_one_that_lost_its_end_is_damaged(self, tmp_path: Path, cut: int) -> None:
+    def test_truncated_sealed_segment_is_damaged(self, tmp_path: Path, cut: int) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         path = segment(folder, 3)
         path.write_bytes(path.read_bytes()[:-cut])
         assert self.damage(folder, 5).path == str(path)
 
-    def test_one_with_a_bad_last_frame_is_damaged(self, tmp_path: Path) -> None:
+    def test_sealed_segment_with_a_bad_last_frame_is_damaged(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         path = segment(folder, 3)
@@ -301,20 +299,20 @@ class TestSealedSegments:
         damaged = self.damage(folder, 5)
         assert (damaged.path, damaged.position) == (str(path), len(data) - 56)
 
-    def test_one_that_is_missing_behind_the_checkpoint_is_damage(self, tmp_path: Path) -> None:
+    def test_missing_segment_after_the_checkpoint_is_damage(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         segment(folder, 2).unlink()
         assert "entries 6 to 10 are missing" in self.damage(folder, 5).reason
         assert list_segments(OS_FILES, str(folder)) == [1, 3, 4]
 
-    def test_one_under_another_name_is_damaged(self, tmp_path: Path) -> None:
+    def test_renamed_sealed_segment_is_damaged(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         segment(folder, 4).write_bytes(segment(folder, 3).read_bytes())
         assert "in the header, got 3" in self.damage(folder, 5).reason
 
-    def test_what_a_checkpoint_covers_is_not_read_at_start(self, tmp_path: Path) -> None:
+    def test_checkpointed_segments_are_not_read_at_start(self, tmp_path: Path) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         segment(folder, 1).write_bytes(b"")
@@ -325,7 +323,7 @@ class TestSealedSegments:
         wal.close()
 
     @pytest.mark.parametrize("digit", "²٣x")
-    def test_a_file_of_another_name_is_none(self, tmp_path: Path, digit: str) -> None:
+    def test_file_with_a_foreign_name_is_ignored(self, tmp_path: Path, digit: str) -> None:
         folder = tmp_path / "wal"
         self.make(folder)
         (folder / f"{digit * 20}.wal").write_bytes(b"notes")
@@ -367,7 +365,7 @@ def test_a_crash_at_any_step_of_a_roll_loses_nothing_durable() -> None:
             assert again.durable_index == again.last_index
 
 
-def test_a_crash_at_any_step_of_emptying_the_log_is_made_up_for_at_the_next_start() -> None:
+def test_crash_while_emptying_the_log_is_recovered_at_the_next_start() -> None:
     for steps in range(14):
         for choose in (keep_nothing, keep_all):
             disk = MemoryFiles()
@@ -387,7 +385,7 @@ def test_a_crash_at_any_step_of_emptying_the_log_is_made_up_for_at_the_next_star
             assert (again.term, again.vote) == (2, "a")
 
 
-def test_what_a_start_found_is_durable_before_it_counts() -> None:
+def test_recovered_entries_are_synced_before_they_count() -> None:
     disk = MemoryFiles()
     wal = Wal.open("data/wal", files=disk)
     append(wal, 3)

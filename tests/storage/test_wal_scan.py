@@ -58,7 +58,7 @@ def test_all_frames_are_seen_in_order(tmp_path: Path) -> None:
     assert scan.image.runs.term_at(16) == 2
 
 
-def test_every_flipped_bit_is_judged_as_recovery_judges_it(tmp_path: Path) -> None:
+def test_scan_classifies_every_flipped_bit_as_recovery_does(tmp_path: Path) -> None:
     whole, broken = tmp_path / "whole", tmp_path / "broken"
     written(whole)
     frames, _, _ = scanned(whole)
@@ -79,7 +79,7 @@ def test_every_flipped_bit_is_judged_as_recovery_judges_it(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("tail", [b"\0" * 64, b"half a frame", b"\xff" * 5000])
-def test_whatever_hangs_on_is_a_torn_end(tmp_path: Path, tail: bytes) -> None:
+def test_trailing_bytes_are_a_torn_end(tmp_path: Path, tail: bytes) -> None:
     written(tmp_path)
     newest = max(tmp_path.iterdir())
     size = newest.stat().st_size
@@ -90,7 +90,7 @@ def test_whatever_hangs_on_is_a_torn_end(tmp_path: Path, tail: bytes) -> None:
     assert scan.image.last_index == 17
 
 
-def test_a_scan_goes_on_behind_a_damaged_file(tmp_path: Path) -> None:
+def test_scan_continues_after_a_damaged_file(tmp_path: Path) -> None:
     written(tmp_path)
     first, *others = sorted(tmp_path.iterdir())
     data = bytearray(first.read_bytes())

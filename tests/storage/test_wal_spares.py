@@ -48,7 +48,7 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path / "wal"
 
 
-def test_a_segment_given_up_is_written_over_as_a_later_one(folder: Path) -> None:
+def test_dropped_segment_file_is_recycled(folder: Path) -> None:
     wal = Wal.open(str(folder), segment_bytes_max=1)
     fill(wal, 4)
     wal.drop_before(5)()
@@ -68,7 +68,7 @@ def test_a_segment_given_up_is_written_over_as_a_later_one(folder: Path) -> None
     again.close()
 
 
-def test_what_it_held_before_is_no_part_of_a_log_that_was_killed(folder: Path) -> None:
+def test_old_contents_of_a_recycled_file_are_not_recovered_after_a_kill(folder: Path) -> None:
     wal = Wal.open(str(folder), segment_bytes_max=1)
     fill(wal, 4)
     wal.drop_before(5)()
@@ -82,7 +82,7 @@ def test_what_it_held_before_is_no_part_of_a_log_that_was_killed(folder: Path) -
     wal.close()
 
 
-def test_what_it_held_before_is_no_damage_of_a_sealed_one(folder: Path) -> None:
+def test_old_contents_of_a_recycled_file_are_not_damage_once_sealed(folder: Path) -> None:
     wal = Wal.open(str(folder), segment_bytes_max=1)
     fill(wal, 4)
     wal.drop_before(5)()
@@ -96,7 +96,7 @@ def test_what_it_held_before_is_no_damage_of_a_sealed_one(folder: Path) -> None:
     assert damage.path == str(path)
 
 
-def test_none_stays_if_what_was_in_them_has_to_go(folder: Path) -> None:
+def test_no_spare_is_kept_when_its_contents_must_be_erased(folder: Path) -> None:
     wal = Wal.open(str(folder))
     for number in range(4):
         wal.append(wal.last_index + 1, 1, b"secret %d" % number)
@@ -115,7 +115,7 @@ def test_none_stays_if_what_was_in_them_has_to_go(folder: Path) -> None:
     wal.close()
 
 
-def test_there_are_two_at_most(folder: Path) -> None:
+def test_at_most_two_spares_are_kept(folder: Path) -> None:
     wal = Wal.open(str(folder), segment_bytes_max=1)
     fill(wal, 6)
     wal.drop_before(16)()
@@ -127,7 +127,7 @@ def test_there_are_two_at_most(folder: Path) -> None:
     wal.close()
 
 
-def test_no_use_of_a_file_has_the_seed_of_another(folder: Path) -> None:
+def test_each_reuse_of_a_file_has_a_new_seed(folder: Path) -> None:
     wal = Wal.open(str(folder), segment_bytes_max=1)
     seeds: list[int] = []
     for _ in range(8):
@@ -139,7 +139,7 @@ def test_no_use_of_a_file_has_the_seed_of_another(folder: Path) -> None:
     assert not list(Path(folder).glob("*.new"))
 
 
-def test_a_name_that_a_power_loss_brings_back_is_not_that_of_other_contents() -> None:
+def test_file_name_restored_by_a_power_loss_never_has_other_contents() -> None:
     """Entry 2 is truncated and written again, so a start looks into the segment that held it."""
     for steps in range(10):
         for choose in (keep_nothing, keep_all):

@@ -68,7 +68,7 @@ def test_another_node_leads_while_the_leader_is_gone(cluster: CuteCluster, fault
     until(lambda: values_at(cluster, old) == ["before", "meanwhile"])
 
 
-def test_who_is_cut_off_hears_nothing_and_gets_nothing_through(cluster: CuteCluster) -> None:
+def test_partitioned_node_can_neither_send_nor_receive(cluster: CuteCluster) -> None:
     leader = cluster.leader
     alone = next(node for node in cluster.nodes if node != leader)
     cluster.partition(alone)
@@ -82,7 +82,7 @@ def test_who_is_cut_off_hears_nothing_and_gets_nothing_through(cluster: CuteClus
     until(lambda: values_at(cluster, alone) == ["behind its back"])
 
 
-def test_a_node_on_two_sides_hears_both(cluster: CuteCluster) -> None:
+def test_node_in_both_partitions_reaches_both(cluster: CuteCluster) -> None:
     leader = cluster.leader
     one, other = (node for node in cluster.nodes if node != leader)
     cluster.partition([one, leader], [leader, other])
@@ -111,9 +111,7 @@ def test_an_empty_disk_is_filled_again(cluster: CuteCluster) -> None:
         assert values_at(cluster, node) == ["kept"]
 
 
-def test_nobody_waits_for_nodes_that_cannot_start(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_nodes_that_cannot_start_fail_fast(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("cute_logger.testing.cluster.SETTLE_S", float("inf"))
     for node in ("n2", "n3"):
         (tmp_path / node / "data").mkdir(parents=True)
@@ -122,7 +120,7 @@ def test_nobody_waits_for_nodes_that_cannot_start(
         CuteCluster(tmp_path)
 
 
-def test_a_name_that_no_node_has(cluster: CuteCluster) -> None:
+def test_unknown_node_name_is_a_value_error(cluster: CuteCluster) -> None:
     with pytest.raises(ValueError, match="unknown node 'n4': expected one of n1, n2, n3"):
         cluster.partition("n4")
 

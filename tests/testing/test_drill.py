@@ -82,7 +82,7 @@ async def drilled(cluster: CuteCluster, workload: str, *faults: str) -> Report:
     return await drill.run(iter(faults), 60)
 
 
-async def test_a_function_is_judged_by_what_its_client_was_told(
+async def test_workload_is_checked_against_what_its_client_saw(
     cluster: CuteCluster, module: Path
 ) -> None:
     faults = ("kill-leader", "restart-clients", "cut-off-leader")
@@ -118,7 +118,7 @@ async def test_without_a_fault_nothing_is_proven(cluster: CuteCluster) -> None:
 
 
 @pytest.mark.parametrize("text", ["shop_workloads:is_not_async", "shop_workloads:no", "no:thing"])
-def test_what_cannot_be_called_is_refused(module: Path, text: str) -> None:
+def test_uncallable_workload_is_refused(module: Path, text: str) -> None:
     with pytest.raises(ValueError, match=text):
         workload_of(text)
 
@@ -128,7 +128,7 @@ def test_the_same_seed_is_the_same_order() -> None:
     assert [next(one) for _ in range(20)] == [next(other) for _ in range(20)]
 
 
-async def test_a_cluster_that_others_use_is_treated_gently(
+async def test_drill_on_a_shared_cluster_is_non_destructive(
     cluster: CuteCluster, tmp_path: Path
 ) -> None:
     server = ("drill", "--server", ",".join(cluster.urls))
@@ -151,7 +151,7 @@ async def test_a_cluster_that_others_use_is_treated_gently(
         assert not any(node.drained for node in (await log.cluster()).nodes)
 
 
-async def test_whoever_is_asked_to_restart_a_node_does(cluster: CuteCluster) -> None:
+async def test_manual_restart_fault_prompts_for_each_node(cluster: CuteCluster) -> None:
     by_hand = ("--faults", "restart-by-hand", "--for", "1s")
     process = await start_cute("drill", "--server", cluster.urls[0], *by_hand)
     assert process.stderr is not None
@@ -180,7 +180,7 @@ async def test_the_workload_on_the_page_survives_on_a_cluster_of_its_own(
     assert verdict == "PASS"
 
 
-def test_what_nodes_leave_behind_is_kept_if_anything_is_wrong(tmp_path: Path) -> None:
+def test_node_files_are_kept_when_a_drill_fails(tmp_path: Path) -> None:
     work = ("--workload", f"{sys.executable} -c 'exit(3)'")
     done = asyncio.run(cute("drill", *work, TMPDIR=str(tmp_path)))
     assert done.code == 1

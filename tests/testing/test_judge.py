@@ -104,7 +104,7 @@ RIGHT: dict[str, Callable[[Past], object]] = {
 
 
 @pytest.mark.parametrize("what", WRONG)
-def test_it_notices_that(what: str) -> None:
+def test_checker_detects_the_violation(what: str) -> None:
     do, kinds = WRONG[what]
     past = Past()
     do(past)
@@ -112,13 +112,13 @@ def test_it_notices_that(what: str) -> None:
 
 
 @pytest.mark.parametrize("what", RIGHT)
-def test_it_allows_that(what: str) -> None:
+def test_checker_accepts_valid_behaviour(what: str) -> None:
     past = Past()
     RIGHT[what](past)
     assert past.kinds() == set()
 
 
-def test_of_a_stream_that_was_there_before_only_the_end_is_judged() -> None:
+def test_only_the_new_end_of_a_preexisting_stream_is_checked() -> None:
     past = Past()
     other = past.seen.append("old", Append([A, B], -inf))
     other.acknowledged(70, 5)

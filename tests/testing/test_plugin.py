@@ -26,7 +26,7 @@ def test_every_example_on_the_page_passes(tmp_path: Path) -> None:
     run_pytest(tmp_path)
 
 
-def test_whoever_does_not_use_the_fixture_loads_nothing_of_the_product(tmp_path: Path) -> None:
+def test_unused_fixture_imports_nothing_of_the_product(tmp_path: Path) -> None:
     (tmp_path / "test_other.py").write_text(
         "import sys\n"
         "def test_other():\n"
@@ -36,7 +36,7 @@ def test_whoever_does_not_use_the_fixture_loads_nothing_of_the_product(tmp_path:
     run_pytest(tmp_path)
 
 
-def test_whatever_a_test_leaves_behind_the_next_one_finds_a_new_cluster(tmp_path: Path) -> None:
+def test_each_test_gets_a_clean_cluster(tmp_path: Path) -> None:
     (tmp_path / "test_in_turn.py").write_text(
         "from confluent_kafka.admin import AdminClient, NewTopic\n"
         "def test_groups(cute_cluster):\n"

@@ -38,7 +38,7 @@ def test_a_table_has_a_row_for_each_point() -> None:
     assert text.index("| 5 |") < text.index("## The next limit")
 
 
-def test_what_is_zero_is_not_drawn_on_a_logarithmic_axis() -> None:
+def test_zero_values_are_omitted_on_a_logarithmic_axis() -> None:
     drawing = plots_of([NODES])["nodes"]
     assert drawing.count("<polyline") == 1
 

@@ -28,17 +28,17 @@ def test_every_layer_of_ours_has_a_module() -> None:
     assert not [each for each in patterns if not any(re.search(each, path) for path in paths)]
 
 
-def test_the_standard_library_counts_for_who_called_it() -> None:
+def test_standard_library_time_is_attributed_to_its_caller() -> None:
     stack = [CHECK, "loads (/usr/lib/python3.11/json/__init__.py:9)", "encode"]
     assert stacks.place_of(stack, ROOTS).layer == "check and pack"
 
 
-def test_what_several_layers_use_counts_for_the_one_that_uses_it() -> None:
+def test_shared_code_is_attributed_to_the_calling_layer() -> None:
     stack = [CHECK, "encode_records (/x/cute_logger/storage/batches/record.py:2)"]
     assert stacks.place_of(stack, ROOTS).layer == "check and pack"
 
 
-def test_a_stack_of_the_loop_alone_is_the_loops() -> None:
+def test_loop_only_stack_is_attributed_to_the_loop() -> None:
     assert stacks.place_of(["run (/usr/lib/asyncio/runners.py:1)"], ROOTS).layer == stacks.LOOP
 
 
@@ -53,7 +53,7 @@ def test_samples_are_counted_by_function_and_layer() -> None:
     assert counts == Counter(expected)
 
 
-def test_the_loops_own_time_is_split_up_by_samples_and_threads_keep_theirs() -> None:
+def test_loop_time_is_split_by_samples_and_thread_time_is_kept() -> None:
     before = stacks.ThreadTimes({7: 1.0, 8: 0.5}, {7: 0.25, 8: 0.0})
     after = stacks.ThreadTimes({7: 3.0, 8: 1.0, 9: 0.5}, {7: 0.75, 8: 0.25, 9: 0.0})
     names = {7: "MainThread", 8: "wal"}

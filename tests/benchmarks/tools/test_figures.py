@@ -68,11 +68,11 @@ async def test_the_gap_is_the_time_without_acknowledgements() -> None:
     assert not system.streams
 
 
-async def test_what_was_acknowledged_and_is_gone_is_lost() -> None:
+async def test_missing_acknowledged_record_counts_as_lost() -> None:
     system = MemorySystem(forgets=True)
     assert (await fail_over(cast(System, system), system.lose_leader, 1)).lost == 1
 
 
-async def test_what_is_there_twice_is_doubled() -> None:
+async def test_repeated_record_counts_as_a_duplicate() -> None:
     system = MemorySystem(repeats=True)
     assert (await fail_over(cast(System, system), system.lose_leader, 1)).doubled == 1

@@ -29,7 +29,7 @@ def test_a_report_shows_its_plots(tmp_path: Path) -> None:
     assert f"![plot]({path.stem}-plot.svg)" in path.read_text()
 
 
-def test_writes_go_on_again_when_a_second_had_no_gap() -> None:
+def test_writes_count_as_resumed_after_a_second_without_a_gap() -> None:
     moments = [0.1 * i for i in range(100)]
     assert is_calm(moments, 9.95)
     assert not is_calm(moments, 10.5)

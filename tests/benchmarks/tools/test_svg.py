@@ -20,7 +20,7 @@ def bars_of(drawing: str) -> dict[str, tuple[float, float]]:
     return found
 
 
-def test_bars_stand_on_the_axis_and_their_heights_are_as_their_values() -> None:
+def test_bar_heights_are_proportional_to_their_values() -> None:
     drawing = svg.bars("t", "MB/s", ["a", "b"], [("x", [10, 5]), ("y", [None, 2.5])])
     bars = bars_of(drawing)
     assert set(bars) == {"x, a: 10 MB/s", "x, b: 5 MB/s", "y, b: 2.5 MB/s"}

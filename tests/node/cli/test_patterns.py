@@ -129,7 +129,7 @@ async def test_each_unmatched_name_or_pattern_is_reported(url: str) -> None:
         assert told == ["cute: no stream matches oo-b", "cute: no stream matches x*"]
 
 
-async def test_single_stream_command_names_the_commands_that_accept_patterns(url: str) -> None:
+async def test_single_stream_command_suggests_a_command_that_accepts_patterns(url: str) -> None:
     for words, hint in {
         "get o-* c7": "cute read 'o-*' --key c7",
         "search o-a,o-b by-key --eq c7": "cute read o-a,o-b --key KEY",

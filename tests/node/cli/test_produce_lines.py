@@ -91,7 +91,7 @@ async def test_csv_input_suggests_the_rows_flag_which_parses_it(
     ]
 
 
-async def test_packed_input_is_refused_with_the_unpack_command(
+async def test_compressed_input_is_refused_with_the_command_to_decompress_it(
     node: ScriptedNode, tmp_path: Path
 ) -> None:
     file = tmp_path / "my lines.bz2"

@@ -35,7 +35,7 @@ def test_rows_become_json_lines(tmp_path: Path, saved: str, rows: list[str]) -> 
     assert rows_in(tmp_path, saved.encode()) == rows
 
 
-def test_late_odd_byte_loses_no_row(tmp_path: Path) -> None:
+def test_late_non_utf8_byte_loses_no_row(tmp_path: Path) -> None:
     saved = b"id;name\n" + b"1;two apples\n" * ROWS + "2;Müller\n".encode("cp1252")
     rows = rows_in(tmp_path, saved)
     assert (len(rows), rows[-1]) == (ROWS + 1, '{"id": "2", "name": "Müller"}')

@@ -29,7 +29,7 @@ def test_sockets_asyncio_and_threads_behave_as_the_real_ones(outcomes: Outcomes)
     assert said(outcomes["behaviours"], "app") == ["starts", *real.stdout.splitlines(), "ends"]
 
 
-def test_time_chance_and_the_order_of_sets_are_the_same_in_another_process(
+def test_time_randomness_and_set_order_are_the_same_in_another_process(
     outcomes: Outcomes,
 ) -> None:
     first = outcomes["chance"]
@@ -107,7 +107,7 @@ def test_the_synchronous_client_works(outcomes: Outcomes, name: str) -> None:
         ("no_file", Verdict.ERROR, "file not found"),
     ],
 )
-def test_a_seed_says_why_it_does_not_pass(
+def test_failing_seed_reports_the_reason(
     outcomes: Outcomes, name: str, verdict: Verdict, words: str
 ) -> None:
     assert outcomes[name].verdict is verdict, outcomes[name].reason

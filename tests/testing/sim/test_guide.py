@@ -17,7 +17,7 @@ from support.scenarios import DOCS, EXAMPLES, assert_pass, blocks, play, said, w
 
 @pytest.mark.parametrize("name", sampled(EXAMPLES, ["sim_shop.py"]))
 @pytest.mark.timeout(3600)
-def test_an_example_fails_within_30_seeds_and_passes_once_cured(tmp_path: Path, name: str) -> None:
+def test_example_fails_within_30_seeds_and_passes_once_fixed(tmp_path: Path, name: str) -> None:
     if name == "sim_workers.py":
         pytest.importorskip("httpx")
     write_examples(tmp_path, cured=False)
@@ -50,7 +50,7 @@ async def test_a_failure_ends_with_the_command_that_plays_it_again(
     assert json.loads(again.stdout)["history"][-len(history) :] == history
 
 
-async def test_a_seed_that_depends_on_the_real_world_is_no_pass(tmp_path: Path) -> None:
+async def test_nondeterministic_seed_does_not_pass(tmp_path: Path) -> None:
     scenario = tmp_path / "sim_counter.py"
     scenario.write_text(f"""
 from cute_logger import Client

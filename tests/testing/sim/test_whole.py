@@ -29,7 +29,9 @@ async def test_seeds_pass_and_repeat() -> None:
 
 
 @pytest.mark.parametrize(("fault", "kept"), [("restore", "before"), beyond_sample("make-anew", "")])
-def test_a_replacement_keeps_what_its_backup_had(tmp_path: Path, fault: str, kept: str) -> None:
+def test_replacement_cluster_keeps_the_data_of_its_backup(
+    tmp_path: Path, fault: str, kept: str
+) -> None:
     scenario = tmp_path / "sim_replaced.py"
     scenario.write_text(f"""
 import time
@@ -53,7 +55,7 @@ def simulate(sim):
     assert_pass(play(scenario, [0], [fault], 7))
 
 
-def test_a_node_that_is_cut_off_denies_no_token_and_no_workers_stream() -> None:
+def test_partitioned_node_does_not_report_tokens_or_worker_streams_as_unknown() -> None:
     outcomes = play(Path(__file__).with_name("cut_off.py"), [0, 1], [], 1)
     assert_pass(outcomes)
     assert not any("SaslAuthenticationFailed" in line for o in outcomes for line in o.history)
@@ -61,7 +63,7 @@ def test_a_node_that_is_cut_off_denies_no_token_and_no_workers_stream() -> None:
 
 @pytest.mark.parametrize("name", sampled(front_ends.BUGS, ["events resume at Last-Event-ID"]))
 @pytest.mark.timeout(1800)
-def test_the_simulator_notices_that(name: str, tmp_path: Path) -> None:
+def test_simulator_notices_the_injected_bug(name: str, tmp_path: Path) -> None:
     def played(function: str, seeds: Iterable[int]) -> list[Outcome]:
         scenario = tmp_path / f"sim_{function}.py"
         loading = f"runpy.run_path({front_ends.__file__!r})"

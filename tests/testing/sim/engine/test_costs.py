@@ -26,7 +26,7 @@ BOUNDS = {"Engine._turn": 5.5, "Flush.run": 3.1, "Gate.post": 4.3}
 CALLS_MAX = 685
 
 
-def test_what_an_append_costs(tmp_path: Path) -> None:
+def test_append_call_count_is_bounded(tmp_path: Path) -> None:
     """One after the other. Whoever makes them cheaper lowers the bounds."""
     called: Counter[str] = Counter()
 
@@ -47,7 +47,7 @@ def test_what_an_append_costs(tmp_path: Path) -> None:
     assert called.total() / APPENDS <= CALLS_MAX
 
 
-def test_a_leader_waits_for_its_disk_only_while_one_entry_is_under_way(
+def test_leader_waits_for_its_disk_only_with_one_entry_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With more of them it has requests to read meanwhile, and followers to hear."""

@@ -50,7 +50,7 @@ def test_another_process_with_another_hash_seed_gives_the_same_run(
     assert there.stdout.strip() == first.trace_hash
 
 
-def test_what_was_replaced_is_put_back() -> None:
+def test_simulation_restores_patched_globals() -> None:
     from pysyncobj import syncobj
 
     before = syncobj.monotonicTime, syncobj.random

@@ -81,7 +81,7 @@ def test_pages_of_unsynced_writes_survive_in_any_order() -> None:
     assert seen == {(False, False), (False, True), (True, False), (True, True)}
 
 
-def test_a_name_may_go_until_its_folder_is_synced() -> None:
+def test_file_name_may_be_lost_until_its_folder_is_synced() -> None:
     outcomes = set()
     for seed in range(40):
         disk = SimDisk(Random(seed))
@@ -96,7 +96,7 @@ def test_a_name_may_go_until_its_folder_is_synced() -> None:
     assert outcomes == {False, True}
 
 
-def test_a_rename_is_done_or_not(disk: SimDisk) -> None:
+def test_rename_is_atomic_across_a_power_loss(disk: SimDisk) -> None:
     write(disk, "/d/old", b"x", synced=True)
     disk.rename("/d/old", "/d/new")
     disk.lose_power()

@@ -24,7 +24,7 @@ def changes_in_all() -> int:
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
-def test_the_old_state_or_the_new_one_after_a_stop_at_any_change(power: bool) -> None:
+def test_interrupted_install_leaves_the_old_or_the_new_state(power: bool) -> None:
     total = changes_in_all()
     assert total > 20
     outcomes = set()
@@ -52,7 +52,7 @@ def test_the_old_state_or_the_new_one_after_a_stop_at_any_change(power: bool) ->
     assert outcomes == {HERE, THERE}
 
 
-def test_what_was_put_in_place_survives_a_power_loss_after_a_start_that_was_cut_short() -> None:
+def test_installed_files_survive_a_power_loss_after_an_interrupted_start() -> None:
     """The process that goes on finds files in their places whose names nobody has synced."""
     for change in range(changes_in_all()):
         for seed in range(5):
@@ -98,7 +98,7 @@ def test_a_snapshot_that_is_given_up_although_it_was_complete_leaves_the_old_sta
         assert is_whole(node, node.machine.applied_index), f"stopped at change {change}"
 
 
-def test_a_fetch_that_begins_anew_does_not_write_into_one_that_is_complete() -> None:
+def test_restarted_fetch_does_not_write_into_a_complete_one() -> None:
     disk, staging, pieces, held = fetched(0)
     staging.commit(pieces, held)
     staging.begin()
@@ -107,7 +107,7 @@ def test_a_fetch_that_begins_anew_does_not_write_into_one_that_is_complete() -> 
     assert is_whole(recover(CONFIG, disk), HERE)
 
 
-def test_only_what_is_missing_is_fetched() -> None:
+def test_only_missing_data_is_fetched() -> None:
     _, _, pieces, held = fetched(0)
     here = held[1].state.segments[-1]
     assert pieces[0].start == here[1]
@@ -127,7 +127,7 @@ def test_a_flipped_bit_is_noticed_and_nothing_is_kept() -> None:
         assert is_whole(recover(CONFIG, disk), HERE)
 
 
-def test_bytes_that_do_not_follow_are_noticed() -> None:
+def test_bytes_that_break_the_digest_chain_are_detected() -> None:
     """Another log's bytes, right by themselves: the chain of digests does not fit."""
     _, staging, pieces, held = fetched(0)
     strange = {1: Held(held[1].state, bytes(15) + b"\1")}

@@ -58,13 +58,13 @@ COMMON = sorted(name for name, each in MUTATIONS.items() if not each.is_rare)
 
 
 @pytest.mark.parametrize("name", sampled(COMMON, SAMPLE))
-def test_the_simulator_notices_that(name: str) -> None:
+def test_simulator_notices_the_injected_bug(name: str) -> None:
     mutation = MUTATIONS[name]
     assert play(mutation, SEEDS), f"{SEEDS} seeds of {mutation.mode_name} passed"
 
 
 @pytest.mark.parametrize("name", MUTATIONS)
-def test_the_bug_can_be_put_in(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Bugs replace functions by name: a rename fails here, also for those that are not played."""
     MUTATIONS[name].break_it(monkeypatch)
 

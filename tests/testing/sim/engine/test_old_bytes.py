@@ -34,7 +34,9 @@ def node_with(terms: list[int]) -> SimpleNamespace:
     [([1, 2], True), ([1, 2, 3], True), ([1], False), ([1, 1], False), ([1, 1, 1], False)],
     ids=["the same", "longer", "shorter", "a deposed leader's", "a deposed leader's, longer"],
 )
-def test_both_others_must_have_the_same_entries(third: list[int], may_forget: bool) -> None:
+def test_old_disk_returns_only_if_both_other_nodes_have_its_lost_entries(
+    third: list[int], may_forget: bool
+) -> None:
     nodes = {"n0": node_with([1, 2]), "n1": node_with([1, 2]), "n2": node_with(third)}
     world: Any = SimpleNamespace(nodes=nodes, node_ids=["n0"])
     fault = OldBytes(world, Random(1), None, may_lose=lambda node: True)

@@ -59,7 +59,7 @@ def put_back(disk: SimDisk) -> None:
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
-def test_the_old_cluster_or_the_new_one_after_a_stop_at_any_change(power: bool) -> None:
+def test_interrupted_forced_recovery_leaves_the_old_or_the_new_cluster(power: bool) -> None:
     disk = crashed(0)
     before = disk.changes
     forced(disk)

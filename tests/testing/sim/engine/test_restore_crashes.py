@@ -72,7 +72,7 @@ def stops(place: BackupLocation, disk: SimDisk, change: int, *, power: bool) -> 
 
 
 @pytest.mark.parametrize("power", [False, True], ids=["kill", "power"])
-def test_nothing_or_all_of_a_backup_after_a_stop_at_any_change(
+def test_interrupted_restore_yields_all_of_the_backup_or_nothing(
     place: BackupLocation, power: bool
 ) -> None:
     change, is_refused, has_stopped = 0, set(), True

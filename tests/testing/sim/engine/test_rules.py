@@ -900,12 +900,12 @@ NAMES = [rule.__name__ for rule, _ in RULES]
 
 
 @pytest.mark.parametrize("rule", [rule for rule, _ in RULES], ids=NAMES)
-def test_holds(rule: Rule, lone: Lone) -> None:
+def test_raft_rule_holds(rule: Rule, lone: Lone) -> None:
     assert rule(lone)
 
 
 @pytest.mark.parametrize(("rule", "break_it"), RULES, ids=NAMES)
-def test_is_noticed_when_broken(
+def test_broken_raft_rule_is_detected(
     rule: Rule, break_it: Break, lone: Lone, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     break_it(monkeypatch)

@@ -36,7 +36,7 @@ RUNS = [*sample()]
 
 
 @pytest.mark.parametrize(("mode", "seed"), RUNS, ids=[f"{mode}-{seed}" for mode, seed in RUNS])
-def test_nothing_is_violated(mode: str, seed: int) -> None:
+def test_seed_violates_no_invariant(mode: str, seed: int) -> None:
     result = simulate(mode, seed)
     report = "\n".join([*map(str, result.violations), *result.lines[-60:]])
     assert not result.violations, report

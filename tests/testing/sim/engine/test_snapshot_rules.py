@@ -311,12 +311,12 @@ NAMES = [rule.__name__ for rule, _ in RULES]
 
 
 @pytest.mark.parametrize("rule", [rule for rule, _ in RULES], ids=NAMES)
-def test_holds(rule: Rule) -> None:
+def test_snapshot_rule_holds(rule: Rule) -> None:
     assert rule()
 
 
 @pytest.mark.parametrize(("rule", "break_it"), RULES, ids=NAMES)
-def test_is_noticed_when_broken(
+def test_broken_snapshot_rule_is_detected(
     rule: Rule, break_it: Break, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     break_it(monkeypatch)
