@@ -34,7 +34,7 @@ def test_writes_go_to_the_leader_once_its_address_is_known() -> None:
     assert endpoints.candidates(leader_first=False) == [A, C, B]
 
 
-def test_a_new_leader_is_taken_from_any_answer() -> None:
+def test_leader_is_learned_from_any_response() -> None:
     endpoints = Endpoints([A, B])
     endpoints.learn([("n1", A), ("n2", B)], leader="n1")
     endpoints.answered(A, leader="n2")
@@ -236,7 +236,7 @@ def test_nearby_node_gets_no_reads_until_it_has_caught_up() -> None:
     assert endpoints.candidates(leader_first=False) == [near, far]
 
 
-def test_one_quick_answer_shows_that_a_node_is_near() -> None:
+def test_one_fast_response_marks_a_node_as_near() -> None:
     busy, other = "http://busy:1", "http://other:1"
     endpoints = Endpoints([busy, other])
     endpoints.measured(other, 0.002)

@@ -90,7 +90,7 @@ async def test_failed_condition_reports_the_actual_offset(node: ScriptedNode) ->
     assert failed.value.actual == 1
 
 
-async def test_without_an_answer_until_the_deadline_the_outcome_is_unknown(
+async def test_no_response_before_the_deadline_is_an_unknown_outcome(
     node: ScriptedNode,
 ) -> None:
     async with AsyncClient([node.url]) as log:
@@ -151,7 +151,7 @@ async def test_producer_expiry_after_an_unanswered_attempt_is_an_unknown_outcome
             await log.produce("s", b"a")
 
 
-async def test_an_idempotency_key_takes_the_place_of_a_producer(node: ScriptedNode) -> None:
+async def test_idempotency_key_replaces_the_producer_sequence(node: ScriptedNode) -> None:
     node.plays = [Plays.refuse(504, "outcome_unknown", "maybe")]
     async with AsyncClient([node.url]) as log:
         first = await log.produce("s", b"a", idempotency_key="k1")

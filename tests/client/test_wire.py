@@ -111,7 +111,7 @@ def test_retry_after_is_read_in_seconds() -> None:
     assert (throttled.retry_after_s, dated.retry_after_s) == (3.0, None)
 
 
-def test_a_success_is_no_failure() -> None:
+def test_success_response_is_not_an_error() -> None:
     assert wire.error_from(204, {}, b"") is None
 
 

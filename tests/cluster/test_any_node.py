@@ -59,7 +59,7 @@ async def test_a_follower_redirects_when_asked(shared_cluster: ProcessCluster) -
     assert headers["Location"] == f"{shared_cluster.url(leader)}/v1/streams/orders"
 
 
-async def test_without_a_majority_writes_are_refused_and_reads_go_on(
+async def test_without_a_majority_writes_are_refused_and_reads_continue(
     cluster: ProcessCluster,
 ) -> None:
     leader = await cluster.leader()

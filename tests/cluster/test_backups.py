@@ -118,7 +118,7 @@ def cleaning(tmp_path: Path) -> Iterator[ProcessCluster]:
     processes.stop()
 
 
-async def test_compaction_retention_and_deletion_go_on_during_a_backup(
+async def test_compaction_retention_and_deletion_continue_during_a_backup(
     cleaning: ProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await cleaning.leader()

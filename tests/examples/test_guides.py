@@ -237,7 +237,7 @@ def test_the_global_order_is_read_resumed_and_consumed(cluster: CuteCluster) -> 
     assert [each.value for each in log.read("invoices")] == [b"for " + value for _, value in rows]
 
 
-def test_what_an_application_logs_is_found(cluster: CuteCluster) -> None:
+def test_application_logs_are_searchable(cluster: CuteCluster) -> None:
     *before, errors, of_shop, of_alice, both, newest, _tail = [
         c for c, _ in commands("docs/logs.md")
     ]

@@ -85,7 +85,7 @@ async def test_append_as_the_first_request_to_a_replaced_cluster_succeeds(orders
     assert await values(log) == [b"new", b"other", b"more", b"most"]
 
 
-async def test_a_tail_does_not_go_on_in_another_cluster(orders, log) -> None:
+async def test_tail_does_not_continue_in_a_replaced_cluster(orders, log) -> None:
     await log.produce("orders", "old")
     async with aclosing(log.tail("orders", 0)) as records:
         await anext(records)

@@ -117,7 +117,7 @@ async def test_output_records_are_appended_atomically_with_the_commit(log: Async
     assert await log.committed_offset("billing", "orders") == 2
 
 
-async def test_another_member_goes_on_when_the_first_has_left(log: AsyncClient) -> None:
+async def test_another_member_takes_over_when_the_first_leaves(log: AsyncClient) -> None:
     async with asyncio.timeout(SOON_S):
         async with log.consume("orders", group="billing") as orders:
             second = asyncio.create_task(log.consume("orders", group="billing").__aenter__())
@@ -158,7 +158,7 @@ with Client(sys.argv[1]) as log, log.consume("orders", group="billing") as order
 """
 
 
-async def test_after_a_crash_another_member_goes_on_at_once(node, log: AsyncClient) -> None:
+async def test_another_member_takes_over_immediately_after_a_crash(node, log: AsyncClient) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         *("-c", SCRIPT, node.config.http_url),
@@ -267,7 +267,7 @@ async def test_consumer_paused_beyond_its_lease_yields_no_records(
     assert seen == [b"a"]
 
 
-async def test_a_lease_that_ran_out_is_renewed_if_nobody_else_wants_it(
+async def test_expired_lease_is_renewed_if_uncontested(
     log: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(held_lease, "HOLD_MS", 50)

@@ -206,7 +206,7 @@ async def test_record_with_many_headers_is_read_off_the_loop(node, read):
     await node.until(lambda: node.context.answers.taken == 0)
 
 
-async def test_produce_checks_keys_behind_many_headers_off_the_loop(node):
+async def test_produce_checks_keys_of_records_with_many_headers_off_the_loop(node):
     await node.create("s", **{"cleanup.policy": "compact"})
     with bounded_callbacks():
         await produce(node, MANY_HEADERS)

@@ -28,7 +28,7 @@ def root_file(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> str:
     return str(tmp_path / "root")
 
 
-async def test_a_fenced_node_answers_at_once(tmp_path: Path, root_file: str) -> None:
+async def test_fenced_node_responds_immediately(tmp_path: Path, root_file: str) -> None:
     async with leading(node_config(tmp_path, root_token_file=root_file)) as node:
         members = node.replica._engine.core.members
         members.fenced_by = Succession(str(members.cluster_id), "new", "n2", "disk", 1, 1)

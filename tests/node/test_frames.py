@@ -385,7 +385,7 @@ async def test_stopping_node_finishes_in_flight_requests_and_refuses_the_rest(
         await end.until_closed()
 
 
-async def test_a_node_that_recovers_says_so(bare_node) -> None:
+async def test_recovering_node_reports_its_state(bare_node) -> None:
     async with door(bare_node.config.http) as end:
         assert (await end.frame()).body()["leader"] is None
         end.send(append(1, batch(b"a")))
@@ -393,7 +393,7 @@ async def test_a_node_that_recovers_says_so(bare_node) -> None:
     assert (problem["code"], problem["reason"]) == ("not_ready", "recovering")
 
 
-async def test_a_follower_says_where_the_leader_is(cluster) -> None:
+async def test_follower_reports_the_leader_address(cluster) -> None:
     leader, follower = cluster[:2]
     async with door(follower.config.http) as end:
         assert (await end.frame()).body()["leader"] == leader.config.id

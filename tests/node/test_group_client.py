@@ -118,7 +118,9 @@ async def test_commit_is_retried_after_a_lost_response(node, log: AsyncClient) -
         assert (await far.commit_offset("billing", "orders", 2, lease=lease)).offset == 2
 
 
-async def test_after_a_lost_answer_a_refused_commit_is_unknown(node, log: AsyncClient) -> None:
+async def test_refused_commit_after_a_lost_response_is_an_unknown_outcome(
+    node, log: AsyncClient
+) -> None:
     """It was done; then the lease ended before it was asked for again."""
     lease = await log.lease("billing", "orders")
     async with (

@@ -29,7 +29,7 @@ def offsets(page: dict[str, Any]) -> list[int]:
     return [record["offset"] for record in page["records"]]
 
 
-async def test_the_newest_come_first(orders) -> None:
+async def test_descending_read_returns_the_newest_records_first(orders) -> None:
     page = await down(orders)
     assert offsets(page) == [*range(9, -1, -1)]
     assert "".join(record["value"] for record in page["records"]) == "jihgfedcba"
@@ -66,7 +66,7 @@ async def test_descending_range_is_the_reverse_of_the_ascending_one(
     assert page["next_offset"] == next_offset
 
 
-async def test_an_empty_page_says_why(orders) -> None:
+async def test_empty_page_gives_the_reason(orders) -> None:
     assert (await down(orders, offset=0))["why"] == "start_of_log"
     assert (await down(orders, offset=3, until=3))["why"] == "until"
     page = await down(orders, key="nobody")

@@ -138,7 +138,7 @@ async def test_event_stream_sends_existing_and_new_records(orders, accept) -> No
     await idle(orders)
 
 
-async def test_bytes_and_line_breaks_come_as_in_a_page(orders) -> None:
+async def test_binary_data_and_line_breaks_are_encoded_as_in_a_page(orders) -> None:
     record = {"key_b64": "/w==", "value": "a\r\nb\n\ndata: c\u2028", "headers": {"h": "\n"}}
     await orders.call("POST", RECORDS, status=200, json={"records": [record, {"value": None}]})
     for accept in (SSE, LINES):
@@ -222,7 +222,7 @@ async def test_an_idle_stream_has_a_heartbeat(orders, often) -> None:
         assert await events.records(1) == [1]
 
 
-async def test_a_filtered_stream_says_how_far_it_looked(orders, often) -> None:
+async def test_filtered_event_stream_reports_its_scan_progress(orders, often) -> None:
     async with follow(orders, key="mine") as events:
         await orders.append("orders", *"abc")
         while (await events.until("heartbeat")).fields["scanned_to"] < 3:
@@ -264,7 +264,7 @@ async def test_records_trimmed_under_a_reader_are_a_gap(orders) -> None:
         assert await events.records(2) == [23, 24]
 
 
-async def test_a_deleted_stream_ends_with_its_problem(orders) -> None:
+async def test_stream_deletion_ends_the_event_stream_with_an_error(orders) -> None:
     await orders.append("orders", "a")
     async with follow(orders) as events, follow(orders, accept=LINES) as lines:
         for reader in (events, lines):

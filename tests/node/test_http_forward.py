@@ -48,7 +48,7 @@ async def test_large_body_is_forwarded_in_full(cluster) -> None:
     assert (await leader.read("orders", max_bytes=8 << 20))["high_watermark"] == 4
 
 
-async def test_the_idempotency_key_goes_with_the_request(cluster) -> None:
+async def test_idempotency_key_is_forwarded(cluster) -> None:
     _, first, second = cluster
     await first.create("orders")
     key = {"Idempotency-Key": "order-7"}
@@ -56,14 +56,14 @@ async def test_the_idempotency_key_goes_with_the_request(cluster) -> None:
     assert await second.append("orders", "a", headers=key) == receipt | {"duplicate": True}
 
 
-async def test_a_refusal_of_the_leader_comes_back_as_it_is(cluster) -> None:
+async def test_leader_refusal_is_relayed_unchanged(cluster) -> None:
     _, follower, _ = cluster
     await follower.refused("POST", RECORDS, "unknown_stream", json=ONE)
     problem = await follower.refused("POST", RECORDS, "invalid_request", json={"records": []})
     assert problem["field"] == "records"
 
 
-async def test_any_node_takes_every_write(cluster) -> None:
+async def test_any_node_accepts_every_write(cluster) -> None:
     _, follower, _ = cluster
     await follower.create("orders")
     await follower.call("POST", "/v1/producers", status=200, json={})
@@ -204,7 +204,7 @@ async def test_follower_can_look_up_an_idempotency_key(cluster) -> None:
     assert found["first_offset"] == receipt["first_offset"]
 
 
-async def test_a_follower_behind_its_bound_says_too_stale(cluster) -> None:
+async def test_follower_beyond_the_staleness_bound_refuses_the_read(cluster) -> None:
     leader, follower, _ = cluster
     await leader.create("orders")
     query = {"consistency": "bounded", "max_lag_ms": 0}

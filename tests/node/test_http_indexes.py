@@ -63,7 +63,7 @@ def price(number: int) -> int:
     return json.loads(ORDERS[number]["value"])["price"]
 
 
-async def test_an_index_is_made_altered_listed_and_dropped(node) -> None:
+async def test_index_is_created_altered_listed_and_dropped(node) -> None:
     await node.create("orders")
     made = await put(node, "by-key", "key")
     assert made.items() >= {"name": "by-key", "kind": "btree", "on": "key"}.items()
@@ -293,7 +293,7 @@ async def test_reads_by_key_skip_segments_without_it(node) -> None:
     assert (page["records"], page["next_offset"]) == ([], 0)
 
 
-async def test_every_node_answers_the_same(cluster) -> None:
+async def test_every_node_returns_the_same_search_results(cluster) -> None:
     leader, *followers = cluster
     await leader.create("orders", **SMALL)
     await append(leader, ORDERS)

@@ -183,7 +183,7 @@ async def test_record_becomes_a_dead_letter_after_max_attempts(jobs) -> None:
     }
 
 
-async def test_a_dead_letter_is_sent_again_as_it_was(jobs) -> None:
+async def test_dead_letter_is_resent_unchanged(jobs) -> None:
     record = {"key": "k", "value_b64": "/wA=", "headers": {"to": "ann"}}
     body = {"records": [record]}
     await jobs.call("POST", "/v1/streams/jobs/records", status=200, json=body)

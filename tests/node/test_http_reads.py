@@ -35,14 +35,14 @@ async def test_page_has_every_field_of_the_api_contract(orders) -> None:
     }
 
 
-async def test_an_empty_stream_says_why_nothing_came(orders) -> None:
+async def test_empty_stream_page_gives_the_reason(orders) -> None:
     page = await orders.read("orders")
     assert page["records"] == []
     assert page["next_offset"] == 0
     assert page["why"] == "end_of_log"
 
 
-async def test_limit_cuts_within_a_batch_and_next_offset_goes_on(orders) -> None:
+async def test_limit_splits_a_batch_and_next_offset_resumes(orders) -> None:
     await orders.append("orders", *"abcde")
 
     first = await orders.read("orders", limit=2)
@@ -87,7 +87,7 @@ async def test_until_is_exclusive(orders) -> None:
     assert page["next_offset"] == 3
 
 
-async def test_an_empty_range_says_so(orders) -> None:
+async def test_empty_range_is_reported(orders) -> None:
     await orders.append("orders", *"abcd")
     page = await orders.read("orders", offset=3, until=2, wait_ms=5000)
     assert page["why"] == "until"
@@ -112,7 +112,7 @@ async def test_a_key_filters_exactly(orders) -> None:
     assert await offsets(orders, key="c1", limit=1) == [0]
 
 
-async def test_a_filtered_read_that_finds_nothing_says_how_far_it_looked(orders) -> None:
+async def test_filtered_read_without_matches_reports_its_scan_progress(orders) -> None:
     await orders.append("orders", *"abc")
     page = await orders.read("orders", key="nobody")
     assert page["records"] == []
@@ -153,7 +153,7 @@ async def test_a_long_poll_ends_with_the_record_it_waits_for(orders) -> None:
     assert [record["value"] for record in page["records"]] == ["a"]
 
 
-async def test_a_long_poll_answers_empty_when_its_time_is_over(orders) -> None:
+async def test_long_poll_returns_an_empty_page_on_timeout(orders) -> None:
     page = await orders.read("orders", wait_ms=50)
     assert page["why"] == "end_of_log"
 
@@ -240,7 +240,7 @@ async def test_unknown_parameter_suggests_the_closest_one(orders) -> None:
     assert problem["nearest"] == "max_bytes"
 
 
-async def test_an_offset_beyond_the_high_watermark_says_where_that_is(orders) -> None:
+async def test_offset_beyond_the_end_error_reports_the_high_watermark(orders) -> None:
     await orders.append("orders", "a")
     problem = await orders.refused("GET", f"{RECORDS}?offset=2", "beyond_high_watermark")
     assert problem["status"] == 416

@@ -15,7 +15,7 @@ async def orders(node):
     return node
 
 
-async def test_a_receipt_says_where_the_batch_is(orders) -> None:
+async def test_receipt_has_the_batch_offsets(orders) -> None:
     receipt = await orders.append("orders", "a", "b")
 
     assert receipt == {

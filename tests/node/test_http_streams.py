@@ -17,7 +17,7 @@ NAMES_REFUSED = [
 ]
 
 
-async def test_a_new_stream_answers_201_and_its_whole_config(node) -> None:
+async def test_create_returns_201_and_the_full_config(node) -> None:
     made = await node.call(
         "PUT", "/v1/streams/orders", status=201, json={"config": {"segment.bytes": "1MiB"}}
     )
@@ -43,7 +43,7 @@ async def test_system_streams_report_their_full_config(node) -> None:
     assert told == await node.call("GET", "/v1/streams/_backups", status=200)
 
 
-async def test_the_same_stream_again_answers_200(node) -> None:
+async def test_identical_create_returns_200(node) -> None:
     await node.create("orders", **{"max.message.bytes": 1000})
     await node.call(
         "PUT", "/v1/streams/orders", status=200, json={"config": {"max.message.bytes": "1000"}}
@@ -95,7 +95,7 @@ async def test_a_stream_older_than_a_setting_has_its_default(node) -> None:
     await node.call("PUT", "/v1/streams/orders", status=200, json={"config": {"retention.ms": 5}})
 
 
-async def test_another_config_answers_stream_exists(node) -> None:
+async def test_create_with_a_different_config_returns_stream_exists(node) -> None:
     await node.create("orders")
     await node.refused(
         "PUT",

@@ -59,7 +59,7 @@ async def test_read_below_the_log_start_is_gone_and_reports_both_ends(node) -> N
     assert (await node.read("orders", timestamp=0))["records"][0]["offset"] == 4
 
 
-async def test_a_stream_may_be_trimmed_to_its_end_and_goes_on_there(node) -> None:
+async def test_stream_trimmed_to_its_end_continues_there(node) -> None:
     await fill(node, 4)
     assert await trim(node, 4) == 4
     page = await node.read("orders")

@@ -32,7 +32,7 @@ async def filled(log: AsyncClient) -> None:
     )
 
 
-async def test_indexes_are_made_searched_and_dropped(node) -> None:
+async def test_indexes_are_created_searched_and_dropped(node) -> None:
     async with AsyncClient([node.config.http_url]) as log:
         await filled(log)
         made = await log.create_index("orders", "by-user", "value:/user")

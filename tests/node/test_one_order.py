@@ -121,7 +121,7 @@ async def test_every_way_of_paging_gives_transactions_whole_and_in_order(node, l
         assert places(await log.read_log("o-*", after, after + 5, order="desc")) == wanted[::-1]
 
 
-async def test_a_limit_takes_whole_entries_and_one_at_least(node, log):
+async def test_limit_returns_whole_entries_and_at_least_one(node, log):
     indexes = [(await log.produce(name, ["a", "b", "c"])).index for name in NAMES]
     for limit, count in ((1, 3), (3, 3), (5, 3), (6, 6), (8, 6), (50, 9)):
         found = await page(node, limit=limit)
@@ -194,7 +194,7 @@ async def test_from_time_and_to_time_filter_records_regardless_of_position(node,
         assert [each["value"] for each in await paged(node, limit=1, **query)] == [*wanted]
 
 
-async def test_partitions_and_kafka_batches_take_part(node, log):
+async def test_global_order_includes_partitions_and_kafka_batches(node, log):
     await log.create_stream("topic", partitions=3)
     for number, name in enumerate(["topic@2", "topic", "topic@1"]):
         sent = await kafka_append_of(node.replica, b"%d" % number, b"\xff", name)
@@ -231,7 +231,7 @@ async def test_trim_is_a_gap_only_for_readers_that_had_not_reached_it(node, log)
     assert await log.read_log("o-b", indexes[0]) == []
 
 
-async def test_a_deleted_stream_is_a_gap_and_its_successor_another_stream(node, log, monkeypatch):
+async def test_deleted_stream_is_a_gap_and_its_successor_is_distinct(node, log, monkeypatch):
     first = await log.produce("o-b", "first")
     await log.produce("o-b", "second")
     lost = await log.produce("o-a", "lost")
@@ -381,7 +381,7 @@ async def test_point_in_time_restore_keeps_the_global_order(node, log, tmp_path)
             await other.read_log("o-*", 1, cluster=before.cluster)
 
 
-async def test_below_its_feature_level_the_order_is_refused(node):
+async def test_global_order_is_refused_below_its_feature_level(node):
     node.replica._engine.machine.feature_level = 5
     with pytest.raises(NotReady, match="older build"):
         node.replica.reads.order.streams(patterns_of("*"))

@@ -108,7 +108,7 @@ async def test_readers_that_have_caught_up_share_one_encoding(node, log, monkeyp
     await idle(node)
 
 
-async def test_a_group_goes_on_in_the_middle_of_an_entry(node, log):
+async def test_group_resumes_in_the_middle_of_an_entry(node, log):
     await log.produce("o-a", "gone before the group began")
     await log.transact([TxAppend("o-c", ["1", "2"]), TxAppend("o-b", "3"), TxAppend("o-c", "4")])
     await log.produce("o-a", "gone too")

@@ -73,7 +73,7 @@ async def test_restart_only_settings_are_not_reloaded(node, caplog) -> None:
     assert node.context.needs_restart_for == []
 
 
-async def test_a_root_token_is_replaced_while_clients_go_on(start_node, tmp_path) -> None:
+async def test_root_token_is_replaced_while_clients_keep_working(start_node, tmp_path) -> None:
     file = tmp_path / "root-token"
     file.write_text("old\n")
     node = await start_node(root_token_file=str(file))

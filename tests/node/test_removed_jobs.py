@@ -162,7 +162,7 @@ async def test_compaction_of_a_failed_job_is_reported(
     assert await counted(node, "compacted") == 1
 
 
-async def test_worker_goes_on_after_raising_a_gap(node: Any, log: AsyncClient) -> None:
+async def test_worker_continues_after_raising_a_gap(node: Any, log: AsyncClient) -> None:
     await log.create_stream("jobs")
     await ask(node, take=1)
     await log.produce("jobs", ["a", "b", "c"])

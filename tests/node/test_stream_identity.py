@@ -52,7 +52,7 @@ async def make_again(node) -> tuple[str, str]:
     return before, await id_of(node)
 
 
-async def test_all_answers_about_a_stream_carry_its_id(orders) -> None:
+async def test_all_responses_about_a_stream_carry_its_id(orders) -> None:
     known = await id_of(orders)
     (listed,) = (await orders.call("GET", "/v1/streams", status=200))["streams"]
     await orders.call("PUT", POSITION, status=200, json={"offset": 1})

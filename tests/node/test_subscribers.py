@@ -200,7 +200,7 @@ async def test_open_reads_are_bounded(start_node) -> None:
         assert (await end.frame()).problem()["code"] == "throttled"
 
 
-async def test_a_node_that_stops_says_so(node) -> None:
+async def test_stopping_node_notifies_subscribers(node) -> None:
     await node.create("orders")
     async with door(node.config.http) as end:
         await end.frame()
@@ -244,7 +244,7 @@ async def test_tail_over_frames_skips_nothing(node) -> None:
     assert sorted(got) == sorted(b"%d" % n for n in range(300))
 
 
-async def test_a_tail_goes_on_at_another_node(cluster) -> None:
+async def test_tail_resumes_on_another_node(cluster) -> None:
     leader, first, second = cluster
     await leader.create("orders")
     urls = [first.config.http_url, second.config.http_url, leader.config.http_url]

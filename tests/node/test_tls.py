@@ -82,7 +82,7 @@ async def test_client_rejects_a_certificate_from_another_ca(node, tmp_path) -> N
         assert "certificate verification failed" in await why_unreachable(log)
 
 
-async def test_a_client_takes_a_ca_that_is_added_while_it_runs(node, folder, tmp_path) -> None:
+async def test_client_trusts_a_ca_added_while_it_runs(node, folder, tmp_path) -> None:
     """Clients of months get through a change of the CA."""
     certified(tmp_path / "new", "n1")
     own = tmp_path / "ca.pem"

@@ -26,7 +26,7 @@ def offsets(records: list[Record]) -> list[int | None]:
 
 
 @pytest.mark.parametrize("order", ["asc", "desc"])
-async def test_a_range_of_many_pages_comes_whole(log: AsyncClient, order: str) -> None:
+async def test_multi_page_range_is_returned_in_full(log: AsyncClient, order: str) -> None:
     """One in four records has the key, and a page has room for one record."""
     for number in range(8):
         await log.produce("orders", LARGE, key=b"k%d" % (number % 4), timestamp=1000 + number)

@@ -50,7 +50,7 @@ async def test_majority_with_empty_disks_does_not_bootstrap(make_cluster: MakeCl
     assert await cluster.values("n3") == [b"kept", b"goes on"]
 
 
-async def test_a_majority_with_empty_disks_waits_also_when_nobody_has_data(
+async def test_majority_with_empty_disks_waits_even_if_no_node_has_data(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(timing=FAST)

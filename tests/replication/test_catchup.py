@@ -134,7 +134,7 @@ async def test_fetched_snapshot_survives_and_continues_with_the_log(
     assert len(await cluster.values(away)) == 320
 
 
-async def test_fetching_goes_on_with_a_new_leader(
+async def test_fetch_continues_with_a_new_leader(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The leader goes while a node fetches from it; what was staged is of use with the next."""

@@ -104,7 +104,7 @@ def test_tombstone_retention_starts_at_the_pass_that_removed_its_target() -> Non
     assert made.cleanings == [(25, 5_100), (30, 9_000)]
 
 
-def test_a_run_takes_the_place_of_the_segments_it_was_made_of() -> None:
+def test_run_replaces_its_source_segments() -> None:
     segments = stream().segments
     assert segments.replace(run(10, 20, end=30))
     assert [(row.base_offset, row.end_offset, row.generation) for row in segments.rows()] == [
@@ -285,7 +285,7 @@ async def until_compacted(cluster: Cluster, tmp_path: Path) -> None:
     await until(done, "the same few files on all nodes")
 
 
-async def test_all_replicas_compact_alike_and_a_restart_finds_it(
+async def test_all_replicas_compact_identically_and_survive_a_restart(
     make_cluster: MakeCluster, tmp_path: Path
 ) -> None:
     cluster = await make_cluster(3, FAST)

@@ -89,7 +89,7 @@ async def test_damaged_single_node_refuses_to_start(make_cluster: MakeCluster) -
     assert not list(cluster.folder_of("n1").glob("*.damaged"))
 
 
-async def test_nodes_that_lost_their_logs_do_not_outvote_the_one_that_has_all(
+async def test_nodes_that_lost_their_logs_do_not_outvote_the_intact_one(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = await make_cluster(3, limits=LIMITS)
@@ -109,7 +109,9 @@ async def test_nodes_that_lost_their_logs_do_not_outvote_the_one_that_has_all(
         )
 
 
-async def test_all_damaged_at_once_wait_and_keep_what_they_have(make_cluster: MakeCluster) -> None:
+async def test_nodes_all_damaged_at_once_wait_and_keep_their_data(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster(3, limits=LIMITS)
     await cluster.append(*VALUES)
     await cluster.stop()

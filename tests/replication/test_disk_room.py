@@ -101,7 +101,7 @@ async def test_leader_steps_down_when_only_its_disk_is_low(
     assert (await cluster.append(b"new")).first_offset == 1
 
 
-async def test_a_full_follower_takes_nothing_and_catches_up_later(
+async def test_full_follower_accepts_no_entries_and_catches_up_later(
     make_cluster: MakeCluster, disks: Disks
 ) -> None:
     cluster = await make(make_cluster)
@@ -121,7 +121,7 @@ async def test_a_full_follower_takes_nothing_and_catches_up_later(
     assert await cluster.values(full.id) == await cluster.values(leader.id)
 
 
-async def test_a_checkpoint_without_room_is_tried_again(
+async def test_checkpoint_without_disk_space_is_retried(
     make_cluster: MakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cluster = await make_cluster(1, limits=Limits(checkpoint_bytes=1 << 16))

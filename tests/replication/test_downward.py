@@ -65,7 +65,7 @@ async def test_each_batch_is_read_once_the_newest_first(
     assert found == (wanted[::-1] if low < top else [])
 
 
-async def test_a_long_way_takes_few_reads() -> None:
+async def test_long_descending_read_takes_few_reads() -> None:
     small = [(0, 1, 100)] * 3_000
     for batches, reads_max in ((small, 15), ([*small, (0, 1, 100_000), *small], 40)):
         log = Log(batches)

@@ -163,7 +163,7 @@ async def test_disks_that_fill_during_appends_lose_nothing(cluster: Cluster) -> 
         assert dict(enumerate(await cluster.values(name))) == acknowledged
 
 
-async def test_deferred_appends_of_many_streams_have_room_on_a_full_disk(
+async def test_deferred_appends_of_many_streams_fit_on_a_full_disk(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(descriptors, "STORES_MAX", 2)
@@ -186,7 +186,7 @@ async def test_deferred_appends_of_many_streams_have_room_on_a_full_disk(
     await frees(cluster, 2 * MiB)
 
 
-async def test_compaction_without_room_waits(
+async def test_compaction_waits_for_disk_space(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(compactor, "NO_ROOM_S", 0.5)
@@ -207,7 +207,7 @@ async def test_compaction_without_room_waits(
     await until(lambda: all(each.compactions for each in measures), "compaction")
 
 
-async def test_snapshot_without_room_waits(
+async def test_snapshot_waits_for_disk_space(
     cluster: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     leader = await cluster.leader()

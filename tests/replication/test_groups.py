@@ -119,14 +119,14 @@ def test_an_older_lease_commits_nothing(feed: GroupFeed) -> None:
     assert isinstance(feed.commit(5, older), LeaseLost), "whoever came after, came after"
 
 
-def test_a_slow_holder_that_nobody_replaced_may_go_on(feed: GroupFeed) -> None:
+def test_slow_lease_holder_may_continue_if_not_replaced(feed: GroupFeed) -> None:
     lease = feed.acquire("a").lease
     feed.now += 60_000
     assert feed.commit(5, lease).offset == 5
     assert feed.acquire("a").lease == lease
 
 
-def test_without_a_lease_nobody_commits_while_it_is_held(feed: GroupFeed) -> None:
+def test_commit_without_the_lease_is_refused_while_it_is_held(feed: GroupFeed) -> None:
     lease = feed.acquire("a").lease
     assert isinstance(feed.commit(5), LeaseLost)
     feed.now += 1000
@@ -134,7 +134,7 @@ def test_without_a_lease_nobody_commits_while_it_is_held(feed: GroupFeed) -> Non
     assert isinstance(feed.commit(6, lease), LeaseLost), "it would overwrite what it does not know"
 
 
-def test_under_a_lease_a_late_copy_cannot_go_back(feed: GroupFeed) -> None:
+def test_late_commit_under_a_lease_cannot_rewind(feed: GroupFeed) -> None:
     lease = feed.acquire("a").lease
     feed.commit(6, lease)
     late = feed.commit(5, lease)
@@ -186,7 +186,7 @@ def test_a_wrong_clock_neither_ends_a_lease_nor_makes_it_last(
     assert feed(ask).member == "b"
 
 
-def test_a_group_is_deleted_when_nobody_holds_it(feed: GroupFeed) -> None:
+def test_group_is_deleted_only_when_no_lease_is_held(feed: GroupFeed) -> None:
     feed.commit(4)
     feed.commit(0, stream="t")
     feed.acquire("a")
@@ -213,7 +213,7 @@ def test_expired_leases_free_capacity_under_the_limit(
     assert feed.machine.groups.find("h", "s") is None
 
 
-def test_a_deleted_group_makes_room_for_as_many_streams_as_it_had(
+def test_deleted_group_frees_capacity_for_all_its_streams(
     feed: GroupFeed, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lower(monkeypatch, "positions_in_all", 2)

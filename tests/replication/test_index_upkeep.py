@@ -290,7 +290,7 @@ def test_rebuilds_read_no_more_records_than_were_removed(
     assert 10_000 < len(parsed) <= 10_000 + node.stream.log_start_offset
 
 
-def test_filters_go_with_their_segments(node: Indexed) -> None:
+def test_filters_are_removed_with_their_segments(node: Indexed) -> None:
     node.define("i", "bloom", "key")
     for number in range(3):
         node.append(Record(b"", b"%d" % number))

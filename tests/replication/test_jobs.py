@@ -171,7 +171,7 @@ def test_below_level_6_all_jobs_of_a_silent_worker_count_as_attempted() -> None:
         feed.now += 1000
 
 
-def test_records_of_one_key_come_one_at_a_time_in_their_order() -> None:
+def test_jobs_of_one_key_are_delivered_one_at_a_time_in_order() -> None:
     feed = JobFeed()
     feed.append(*[b"x"] * 6)
     feed.offer(7, 7, 8, 0, 7, 8)
@@ -188,7 +188,7 @@ def test_records_of_one_key_come_one_at_a_time_in_their_order() -> None:
     assert feed.take(6).jobs == [(5, 1)]
 
 
-def test_a_delayed_record_comes_when_its_time_has_come() -> None:
+def test_delayed_job_is_delivered_when_due() -> None:
     feed = JobFeed()
     feed.append(b"a", b"b")
     feed.offer(0, 0, delays={0: 5000})

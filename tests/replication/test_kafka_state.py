@@ -149,7 +149,7 @@ def test_after_a_fork_a_producer_skips_what_was_lost_once(applied: Applied) -> N
     assert send(applied, (*holder, 60), stream="t").first_offset == 0
 
 
-def test_after_a_fork_no_transaction_seems_committed_or_goes_on(applied: Applied) -> None:
+def test_no_transaction_appears_committed_or_continues_after_a_fork(applied: Applied) -> None:
     holder = register(applied, "till", is_kafka=True)
     applied(MarkTransaction(holder, True, 0))
     commit(applied, holder)

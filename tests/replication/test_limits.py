@@ -36,7 +36,7 @@ def test_stream_at_its_group_limit_does_not_affect_others(monkeypatch: pytest.Mo
     assert used(feed)["positions_in_all"] == (4, {})
 
 
-def test_a_stream_with_few_groups_has_room_whatever_others_have(
+def test_stream_with_few_groups_has_capacity_regardless_of_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     lower(monkeypatch, "positions_in_all", 3)

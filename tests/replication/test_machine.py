@@ -56,7 +56,7 @@ def applied() -> Applied:
     return feed
 
 
-def test_offsets_are_dense_and_the_receipt_says_where(applied: Applied) -> None:
+def test_offsets_are_dense_and_reported_in_the_receipt(applied: Applied) -> None:
     first = applied.append(b"a", b"b")
     second = applied.append(b"c")
 
@@ -163,7 +163,7 @@ def test_a_name_fences_its_older_epoch(applied: Applied) -> None:
     assert applied.append(b"b", producer=(producer, second, 0)).first_offset == 1
 
 
-def test_a_forgotten_producer_may_not_go_on(applied: Applied) -> None:
+def test_evicted_producer_cannot_continue(applied: Applied) -> None:
     producer, epoch = applied(RegisterProducer(None, applied.now))
     applied.append(b"a", producer=(producer, epoch, 0))
     applied.now += 8 * 24 * HOUR_MS
@@ -270,7 +270,7 @@ def test_a_snapshot_lacks_settings_that_are_altered_while_it_is_written(
     assert isinstance(restored.append(b"long"), RecordTooLarge) == has_bug
 
 
-def test_a_batch_says_how_its_body_is_compressed(applied: Applied) -> None:
+def test_batch_records_its_compression_codec(applied: Applied) -> None:
     for codec in (0, 1, 2, 255):
         applied.append(b"a", codec=codec)
     batches = applied.machine.recent.read(1, 0, 1 << 20)

@@ -123,7 +123,9 @@ async def test_a_promotion_that_waits_can_be_cancelled(make_cluster: MakeCluster
     await add(cluster, "n5", "learner")
 
 
-async def test_a_removed_follower_says_so_and_disturbs_nobody(make_cluster: MakeCluster) -> None:
+async def test_removed_follower_reports_its_removal_and_disrupts_no_other_node(
+    make_cluster: MakeCluster,
+) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
     away = next(name for name in cluster.running if name != leader.id)
@@ -263,7 +265,7 @@ async def test_an_empty_disk_under_an_old_id_counts_only_after_it_has_caught_up(
     assert await cluster.values(name) == [b"a", b"b"]
 
 
-async def test_an_empty_disk_elects_nobody(make_cluster: MakeCluster) -> None:
+async def test_empty_disk_cannot_help_elect_a_leader(make_cluster: MakeCluster) -> None:
     """One node knows nothing, one lost its disk: they are a majority, and must not lead."""
     cluster = await make_cluster(timing=FAST)
     leader = await cluster.leader()

@@ -50,7 +50,7 @@ async def test_an_append_is_on_every_node_at_its_offset(make_cluster: MakeCluste
         assert await cluster.values(name) == [b"a", b"b", b"c"]
 
 
-async def test_a_follower_names_the_leader_and_takes_no_write(make_cluster: MakeCluster) -> None:
+async def test_follower_names_the_leader_and_refuses_writes(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     leader = await cluster.leader()
     follower = next(node for node in cluster.running.values() if node is not leader)
@@ -67,7 +67,7 @@ async def test_a_single_node_is_a_cluster(make_cluster: MakeCluster) -> None:
     assert await cluster.values("n1") == [b"a"]
 
 
-async def test_a_new_leader_goes_on_where_the_old_one_stopped(make_cluster: MakeCluster) -> None:
+async def test_new_leader_continues_where_the_old_one_stopped(make_cluster: MakeCluster) -> None:
     cluster = await make_cluster()
     old = await cluster.leader()
     first = await cluster.append(b"a", idempotency_key="k")

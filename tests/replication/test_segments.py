@@ -145,7 +145,7 @@ def test_a_stream_trimmed_to_its_end_has_no_segment() -> None:
     assert bases(applied) == [3]
 
 
-def test_at_the_first_feature_level_the_last_segment_goes_with_the_next_append() -> None:
+def test_first_feature_level_removes_the_last_segment_on_the_next_append() -> None:
     applied = feed()
     applied.machine.set_feature_level(FIRST_LEVEL)
     fill(applied, 3)

@@ -69,7 +69,7 @@ def test_expected_bytes_decode_to_a_batch() -> None:
     assert batch_size(BYTES, 0) == batch.size
 
 
-def test_a_batch_without_a_producer_says_so() -> None:
+def test_batch_without_a_producer_reports_none() -> None:
     batch = build_batch(BODY, count=1, base_offset=0, timestamp=0, max_timestamp=0)
     assert parse_batch(batch.data).producer_id == NO_PRODUCER
 

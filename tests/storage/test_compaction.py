@@ -401,7 +401,7 @@ def test_bitmap_must_be_binary_and_bounded() -> None:
             unpack_bitmap(wrong)
 
 
-def test_keys_of_any_length_are_told_apart() -> None:
+def test_keys_of_any_length_are_distinguished() -> None:
     long = bytes(100)
     keys = [long, long + b"\0", bytes(32), bytes(33), bytes(40), b""]
     found = NewestOffsets(0, 100)

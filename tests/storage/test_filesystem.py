@@ -39,7 +39,7 @@ def test_more_buffers_than_one_system_call_takes_are_all_written(tmp_path: Path)
     file.close()
 
 
-def test_writes_cut_short_go_on_until_all_is_written(
+def test_short_writes_continue_until_all_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = os.pwritev
@@ -54,7 +54,7 @@ def test_writes_cut_short_go_on_until_all_is_written(
     file.close()
 
 
-def test_reads_cut_short_go_on_until_the_file_ends(
+def test_short_reads_continue_until_the_end_of_the_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     whole = os.pread

@@ -154,7 +154,7 @@ class TestDamagedMarks:
             with pytest.raises(ValueError, match="checksum"):
                 decode_mark(bytes(bad))
 
-    def test_a_damaged_format_is_written_anew(self, tmp_path: Path) -> None:
+    def test_damaged_format_file_is_rewritten(self, tmp_path: Path) -> None:
         DataFolder.open(str(tmp_path), "a").close()
         (tmp_path / "format").write_text("cute-logger 9\n")
         DataFolder.open(str(tmp_path), "a").close()

@@ -243,7 +243,7 @@ def test_a_trim_never_goes_back_and_never_beyond_the_end(tmp_path: Path) -> None
         assert log.log_start_offset == 7
 
 
-def test_a_log_trimmed_to_its_end_goes_on_there(tmp_path: Path) -> None:
+def test_log_trimmed_to_its_end_continues_there(tmp_path: Path) -> None:
     for is_rolled in (False, True):
         folder = tmp_path / str(is_rolled)
         with Log.open(str(folder), SMALL) as log:

@@ -67,7 +67,7 @@ def assert_goes_on(folder: Path, end: int) -> None:
 
 
 @pytest.mark.parametrize("end", [1, 3, 8], ids=["first batch", "third batch", "second segment"])
-def test_a_tail_torn_at_any_byte_is_cut_and_the_log_goes_on(tmp_path: Path, end: int) -> None:
+def test_tail_torn_at_any_byte_is_cut_and_the_log_continues(tmp_path: Path, end: int) -> None:
     state = written(tmp_path / "whole", end)
     base_offset, size = state.segments[-1]
     for torn in range(size - SIZE, size):
@@ -165,7 +165,7 @@ def test_batches_embedded_in_a_torn_batch_are_not_taken_as_later_ones(tmp_path: 
 
 @pytest.mark.parametrize("has_index", [False, True])
 @pytest.mark.parametrize("end", [0, 5, 10])
-def test_a_crash_between_creating_and_writing_a_segment_is_no_loss(
+def test_crash_between_creating_and_writing_a_segment_loses_nothing(
     tmp_path: Path, end: int, has_index: bool
 ) -> None:
     state = written(tmp_path, end)

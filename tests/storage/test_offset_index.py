@@ -106,7 +106,7 @@ def test_entries_that_were_dropped_do_not_come_back_after_a_crash(path: Path) ->
     crashed.close()
 
 
-def test_sealing_writes_the_file_and_reading_goes_on(path: Path) -> None:
+def test_sealing_writes_the_index_file_and_reads_continue(path: Path) -> None:
     index = opened(path)
     index.add(1, 100)
     index.seal()

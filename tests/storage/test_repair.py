@@ -121,7 +121,7 @@ def test_damage_error_has_the_position(copies: Copies) -> None:
     assert (found.base_offset, found.offset) == (wanted.base_offset, wanted.offset)
 
 
-def test_a_copy_takes_the_place_of_damage_and_nothing_else_is_written(copies: Copies) -> None:
+def test_repair_overwrites_only_the_damage(copies: Copies) -> None:
     damaged = BATCHES[70]
     copies.rot(damaged)
     with copies.open() as log:
@@ -329,7 +329,7 @@ class TestTheIndex:
 
 
 class TestAtOpen:
-    def test_a_damaged_end_is_reported_and_the_log_goes_on(self, copies: Copies) -> None:
+    def test_damaged_end_is_reported_and_the_log_continues(self, copies: Copies) -> None:
         copies.rot(BATCHES[-1])
         more = chained(COUNT + 3)[-3:]
         with copies.open() as log:

@@ -129,7 +129,7 @@ def test_records_older_than_their_append_are_searched_once(tmp_path: Path, monke
 
 
 @pytest.mark.parametrize("spoil", [Path.unlink, lambda path: path.write_bytes(b"")])
-def test_a_missing_file_is_made_again(tmp_path: Path, spoil) -> None:
+def test_missing_time_index_is_rebuilt(tmp_path: Path, spoil) -> None:
     timestamps = list(range(100, 140))
     with Log.open(str(tmp_path), SMALL) as log:
         fill(log, timestamps)

@@ -112,7 +112,7 @@ async def test_produce_reads_a_file(node: ScriptedNode, tmp_path: Path) -> None:
     }
 
 
-async def test_batches_are_compressed_on_the_way(node: ScriptedNode) -> None:
+async def test_batches_are_sent_compressed(node: ScriptedNode) -> None:
     lines = b"two apples and a pear\n" * 20
     for options in (("--compression", "zstd"), ("--compression", "lz4", "--if-offset", "20")):
         done = await cute_here("produce", "s", *options, "--server", node.url, stdin=lines)

@@ -163,7 +163,7 @@ async def test_abort_without_a_new_epoch_abandons_the_batches_connection(node, c
     assert await values(node) == ["next"]
 
 
-async def test_kafka_python_goes_on_after_an_abort(node):
+async def test_kafka_python_continues_after_an_abort(node):
     await node.create("orders")
 
     def run() -> None:
@@ -231,7 +231,7 @@ async def test_late_end_is_refused_after_its_producer_was_evicted(node, connect,
     assert await values(node) == ["a"]
 
 
-async def test_librdkafka_goes_on_after_its_connection_is_refused(node):
+async def test_librdkafka_continues_after_its_connection_is_refused(node):
     await node.create("orders")
     await node.create("in")
     at = {"bootstrap.servers": "{}:{}".format(*node.config.http), "log_level": 0}

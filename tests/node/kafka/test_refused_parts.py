@@ -292,7 +292,7 @@ async def test_aiokafka_commits_all_or_nothing(node: Any, at: str) -> None:
     await node.call("GET", "/v1/groups/billing/streams/orders/offset", status=404)
 
 
-async def test_confluent_kafka_aborts_and_goes_on(node: Any, at: str) -> None:
+async def test_confluent_kafka_aborts_and_continues(node: Any, at: str) -> None:
     """A batch told that it is out of order would keep the commit waiting until it times out."""
     errors: list[Any] = []
 
@@ -313,7 +313,7 @@ async def test_confluent_kafka_aborts_and_goes_on(node: Any, at: str) -> None:
     assert "_MSG_TIMED_OUT" not in {error.name() for error in errors if error}
 
 
-async def test_kafka_python_aborts_and_goes_on(node: Any, at: str) -> None:
+async def test_kafka_python_aborts_and_continues(node: Any, at: str) -> None:
     def run() -> None:
         producer = KafkaProducer(bootstrap_servers=at, transactional_id="till")
         producer.init_transactions()

@@ -154,7 +154,9 @@ async def test_write_after_the_end_opens_no_transaction(node: Any) -> None:
         assert (await end.ask("EndTxn", **who, commits=True))["error"] == 0
 
 
-async def test_a_producer_goes_on_when_the_level_rises_in_its_transaction(old_node: Any) -> None:
+async def test_producer_continues_when_the_feature_level_rises_mid_transaction(
+    old_node: Any,
+) -> None:
     await old_node.create("orders")
     async with kafka(old_node.config.http) as end:
         who = await registered(end)

@@ -63,7 +63,9 @@ async def test_web_ui_prompts_for_a_token_and_creates_others(
     await other.get_by_text("This cluster requires a token").wait_for()
 
 
-async def test_a_fenced_node_says_so_and_asks_for_the_root_token(tmp_path: Path, visit) -> None:
+async def test_fenced_node_shows_its_state_and_asks_for_the_root_token(
+    tmp_path: Path, visit
+) -> None:
     async with replaced(tmp_path) as sites:
         await sites.fence()
         tab = await visit(sites.cluster.url("n1"))

@@ -80,7 +80,7 @@ async def test_every_view_shows_every_kind_of_stream(url: str, visit) -> None:
     assert len(seen) > 35
 
 
-async def test_a_long_list_says_that_there_is_more(url: str, visit) -> None:
+async def test_long_list_indicates_more_items(url: str, visit) -> None:
     tab = await signed_in(visit, f"{url}/#/groups")
     await tab.get_by_text(f"Showing 100 of {GROUPS + 2}.").wait_for()
     assert await tab.locator("tbody tr").count() == 100

@@ -132,7 +132,7 @@ def test_the_event_loop_must_not_touch_the_disk(disk: SimDisk) -> None:
         disk.exists("/d")
 
 
-def test_the_log_writes_again_what_a_failed_fsync_lost(disk: SimDisk) -> None:
+def test_wal_rewrites_what_a_failed_fsync_lost(disk: SimDisk) -> None:
     """The kernel takes the pages of a failed fsync for clean: they are read, but never written."""
     wal = Wal.open("/d/wal", files=disk)
     wal.append(1, 1, b"synced")
@@ -147,7 +147,7 @@ def test_the_log_writes_again_what_a_failed_fsync_lost(disk: SimDisk) -> None:
     assert Wal.open("/d/wal", files=disk.synced_only(without="")).last_index == 2
 
 
-def test_a_log_of_its_own_writes_again_what_a_failed_fsync_lost(disk: SimDisk) -> None:
+def test_standalone_log_rewrites_what_a_failed_fsync_lost(disk: SimDisk) -> None:
     log = Log.open("/d/log", files=disk)
     log.append_records([Record(value=b"synced")], timestamp=1)
     log.sync()

@@ -72,7 +72,7 @@ def test_every_mutation_can_be_injected(name: str, monkeypatch: pytest.MonkeyPat
 @pytest.mark.parametrize(
     ("owner", "name"), [(Wal, "open"), (Engine, "_turn"), (WalWriter, "write")]
 )
-def test_an_interruption_is_no_violation(
+def test_interruption_is_not_a_violation(
     owner: type, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else a bug that is never found counts as noticed once the test's time is up."""
