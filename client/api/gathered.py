@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from math import inf
 
 from ..models.streams import Page
 from ..record import Record
@@ -59,9 +60,15 @@ def _ends(page: Page, asked: ReadOptions) -> bool:
     return page.next_offset >= end
 
 
-def page_of_key(page: Page, options: ReadOptions) -> Page:
-    """Filter a page by key, for an older node that cannot take this key in a request."""
-    found = [record for record in page.records if record.key == options.key_bytes]
+def filtered(page: Page, options: ReadOptions) -> Page:
+    """Filter a page by key and time, for an older node that cannot take these in a request."""
+    key, since = options.key_bytes, options.from_time or 0
+    until = inf if options.to_time is None else options.to_time
+    found = [
+        record
+        for record in page.records
+        if since <= (record.timestamp or 0) < until and (key is None or record.key == key)
+    ]
     if len(found) <= options.limit:
         return replace(page, records=found)
     last = found[options.limit - 1].offset or 0

@@ -33,6 +33,9 @@ class ReadOptions:
     until: int | None = None
     until_ms: int | None = None
     """Upper end of the range as a time, in both orders. Nodes need it as an offset: `ending_at`."""
+    from_time: int | None = None
+    to_time: int | None = None
+    """Bounds of the records' own timestamps, in ms: see `ms_of`."""
     key: bytes | str | None = None
     wait_ms: int = 0
     consistency: str = "local"
@@ -90,7 +93,7 @@ class ReadOptions:
     @property
     def takes_batches(self) -> bool:
         """True if stored batches can be returned as they are, without the node unpacking them."""
-        return self.key is None and self.order == "asc"
+        return self.key is None and self.from_time is self.to_time is None and self.order == "asc"
 
     def query(self) -> Mapping[str, int | str | bytes | None]:
         """Return the parameters that differ from the defaults of the API, as a `Call` has them."""
@@ -103,6 +106,8 @@ class ReadOptions:
             "limit": self.limit,
             "max_bytes": self.max_bytes,
             "until": self.until,
+            "from_time": self.from_time,
+            "to_time": self.to_time,
             "key": self.key,
             "wait_ms": self.wait_ms or None,
             "consistency": None if self.consistency == "local" else self.consistency,
@@ -110,6 +115,14 @@ class ReadOptions:
             "after": self.after,
             "order": None if self.order == "asc" else self.order,
         }
+
+
+def ms_of(name: str, moment: int | str | datetime | None) -> int | None:
+    """Return a time in ms, so that "-10m" is the same for all pages. TypeError, ValueError."""
+    if moment is None:
+        return None
+    ms = moment_ms(name, moment, parse_place)
+    return checked_count(name, max(0, ms) if isinstance(moment, datetime) else ms)
 
 
 def end_of(name: str, end: object, start: object) -> tuple[int | None, int | None]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
@@ -12,7 +12,7 @@ from math import ceil
 from time import monotonic
 from typing import Any
 
-from ...common.moments import moment_ms, parse_place
+from ...common.moments import looks_like_seconds, moment_ms, parse_place
 from ..arguments import (
     checked_choice,
     checked_count,
@@ -27,8 +27,8 @@ from ..record import Record
 from ..signatures import takes_as
 from ..transport.call import Call
 from .base import Calls, each_record
-from .gathered import Gathered, page_of_key, page_within
-from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, tell_of_seconds
+from .gathered import Gathered, filtered, page_within
+from .read_options import CONSISTENCIES, PAGE_RECORDS, ReadOptions, end_of, ms_of, tell_of_seconds
 
 _log = logging.getLogger("cute_logger.client.calls.reads")  # the released name
 
@@ -38,6 +38,8 @@ BATCHES_FROM_RECORDS = 500
 _TOLD_MAX = 100
 _told: set[str] = set()
 """Streams for which the warning about a truncated read has been logged."""
+_out_of_order: set[str] = set()
+"""Streams for which the warning about timestamps out of order has been logged."""
 
 
 class ReadCalls(Calls):
@@ -56,6 +58,8 @@ class ReadCalls(Calls):
         max_bytes: int | None = None,
         timestamp: int | str | datetime | None = None,
         until: int | str | datetime | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
         key: bytes | str | None = None,
         wait_ms: int = 0,
         consistency: str = "local",
@@ -66,6 +70,9 @@ class ReadCalls(Calls):
         timeout: float | None = None,
     ) -> Page:
         """Return one page of records, with the offset of the next page and the stream's bounds.
+
+        `from_time` and `to_time` select the records whose own timestamp is in [from_time, to_time),
+        wherever they are in the range. With these or `key`, an empty page need not be the last.
 
         `offset` is the first offset: None for the oldest kept record, negative to count from the
         end. `timestamp` starts at the first record at or after a time: ms since the epoch, a
@@ -91,6 +98,8 @@ class ReadCalls(Calls):
             timestamp=timestamp,
             until=until,
             until_ms=until_ms,
+            from_time=ms_of("from_time", from_time),
+            to_time=ms_of("to_time", to_time),
             key=key,
             wait_ms=wait_ms,
             consistency=consistency,
@@ -99,8 +108,12 @@ class ReadCalls(Calls):
             order=order,
             stream_id=stream_id,
         )
+        since = ms_of("timestamp", timestamp)
         options = await self._by_offsets(stream, options, timeout)
-        return await self._page(stream, options, timeout, is_exact=True)
+        page = await self._page(stream, options, timeout, is_exact=True)
+        if since is not None:
+            _warn_of_older(stream, since, page.records)
+        return page
 
     @takes_as(read_page)
     async def read(
@@ -120,8 +133,13 @@ class ReadCalls(Calls):
         """
         is_limited = "limit" in options
         until, until_ms = end_of("until", options.pop("until", None), offset)
+        for name in options.keys() & {"from_time", "to_time"}:
+            options[name] = ms_of(name, options[name])
         asked = ReadOptions(offset=offset, until=until, until_ms=until_ms, **options)
+        since = ms_of("timestamp", asked.timestamp)
         gathered = await self._gather(stream, asked, timeout, is_limited=is_limited)
+        if since is not None:
+            _warn_of_older(stream, since, gathered.records)
         if not (is_limited or gathered.is_whole):
             _tell_of_more(stream, len(gathered.records))
         return gathered.records
@@ -169,6 +187,8 @@ class ReadCalls(Calls):
         page_records: int = PAGE_RECORDS,
         page_bytes: int = PAGE_BYTES,
         timestamp: int | str | datetime | None = None,
+        from_time: int | str | datetime | None = None,
+        to_time: int | str | datetime | None = None,
         key: bytes | str | None = None,
         consistency: str = "local",
         order: str = "asc",
@@ -189,6 +209,8 @@ class ReadCalls(Calls):
             limit=page_records,
             max_bytes=page_bytes,
             timestamp=timestamp,
+            from_time=ms_of("from_time", from_time),
+            to_time=ms_of("to_time", to_time),
             key=key,
             consistency=consistency,
             order=order,
@@ -278,7 +300,20 @@ class ReadCalls(Calls):
     ) -> tuple[int, Page]:
         """Return the offset that `until_ms` stands for, and the page in which it was found."""
         end = replace(options, offset=None, timestamp=options.until_ms, wait_ms=0)
-        return await self._beginning(stream, end, None, timeout)
+        offset, page = await self._beginning(stream, end, None, timeout)
+        if offset < page.high_watermark and stream not in _out_of_order:
+            late = ReadOptions(offset, 1, to_time=options.until_ms, stream_id=page.stream_id)
+            with suppress(Refused):  # such as a trim meanwhile, which the read itself reports
+                await self._warn_of_late(stream, late, timeout)
+        return offset, page
+
+    async def _warn_of_late(self, stream: str, late: ReadOptions, timeout: float | None) -> None:
+        """Warn if the first or the last page after a range has a record that belongs in it."""
+        page = await self._page(stream, late, timeout, is_exact=True)
+        if not page.records and page.next_offset < page.high_watermark:
+            newest = replace(late, order="desc", offset=None, until=page.next_offset)
+            page = await self._page(stream, newest, timeout, is_exact=True)
+        _warn_of_older(stream, late.to_time or 0, page.records)
 
     async def _beginning(
         self, stream: str, options: ReadOptions, start: int | None, timeout: float | None
@@ -287,6 +322,7 @@ class ReadCalls(Calls):
         the page in which it was found.
         """
         first = replace(options, order="asc", offset=start, until=None, key=None, limit=1)
+        first = replace(first, from_time=None, to_time=None)
         page = await self._page(stream, first, timeout, is_exact=True)
         found = page.records[0].offset if page.records else None
         return page.high_watermark if found is None else found, page
@@ -313,10 +349,9 @@ class ReadCalls(Calls):
         try:
             page = await self._caller.call(call, attempts, decode)
         except Refused as refusal:
-            if refusal.code != wire.TOO_OLD:
+            if (wider := _for_older_node(options, refusal)) is None:
                 raise
-            whole = replace(options, key=None, limit=PAGE_RECORDS)
-            return page_of_key(await self._page(stream, whole, timeout, is_exact=True), options)
+            return filtered(await self._page(stream, wider, timeout, is_exact=True), options)
         self._caller.session.see(page.index)
         tell_of_seconds(options.until, page.high_watermark)
         return page
@@ -330,6 +365,7 @@ class ReadCalls(Calls):
         timeout: float | None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of [start, stop), the oldest first."""
+        since = ms_of("timestamp", options.timestamp)
         if options.until_ms is not None:
             stop, page = await self._end(stream, options, timeout)
             options = replace(options, until_ms=None, stream_id=page.stream_id)
@@ -338,6 +374,8 @@ class ReadCalls(Calls):
             wanted = replace(options, offset=offset, until=stop)
             page = await self._page(stream, wanted, timeout, is_exact=False)
             stop = page.high_watermark if stop is None else min(stop, page.high_watermark)
+            if since is not None:
+                _warn_of_older(stream, since, page.records)
             # Leave out what was committed after `stop` was fixed.
             yield page_within(page, 0, stop)
             if page.next_offset >= stop or (not page.records and page.next_offset == offset):
@@ -354,6 +392,7 @@ class ReadCalls(Calls):
         timeout: float | None,
     ) -> AsyncGenerator[Page, None]:
         """Yield the pages of [start, stop), the newest first."""
+        since = ms_of("timestamp", options.timestamp)
         if options.until_ms is not None:
             stop, page = await self._end(stream, options, timeout)
             options = replace(options, until_ms=None, stream_id=page.stream_id)
@@ -375,10 +414,40 @@ class ReadCalls(Calls):
                 if offset == stop:
                     raise
                 return  # the rest of the range was trimmed meanwhile
+            if since is not None:
+                _warn_of_older(stream, since, page.records)
             yield page_within(page, low, page.high_watermark)
             if page.next_offset <= max(low, page.log_start_offset) or page.next_offset == offset:
                 return
             offset, options = page.next_offset, replace(options, stream_id=page.stream_id)
+
+
+def _for_older_node(options: ReadOptions, refusal: Refused) -> ReadOptions | None:
+    """Return the options without the filter that an older node refused; None for other refusals."""
+    if refusal.code == wire.TOO_OLD and options.key is not None:
+        return replace(options, key=None, limit=PAGE_RECORDS)
+    field = refusal.facts.get("field")
+    # A node that knows these parameters refuses only a time that looks like seconds.
+    if field not in ("from_time", "to_time") or looks_like_seconds(getattr(options, field)):
+        return None
+    wider = replace(options, from_time=None, to_time=None, limit=PAGE_RECORDS)
+    if options.order == "asc" and options.offset is options.timestamp is None:
+        return replace(wider, timestamp=options.from_time)
+    return wider
+
+
+def _warn_of_older(stream: str, ms: int, records: list[Record]) -> None:
+    """Warn once if a record is older than `ms`; all of `records` follow one that is not."""
+    if stream in _out_of_order or len(_out_of_order) >= _TOLD_MAX:
+        return
+    if older := next((each for each in records if (each.timestamp or 0) < ms), None):
+        _out_of_order.add(stream)
+        _log.warning(
+            "the timestamps in %s are out of order at offset %d, so a range given by timestamp=,"
+            " until= or stop= can miss records or include others: use from_time= and to_time=",
+            stream,
+            older.offset,
+        )
 
 
 def _tell_of_more(stream: str, count: int) -> None:

@@ -8,14 +8,13 @@ import signal
 import sys
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
-from dataclasses import replace
 from functools import partial
 from math import inf
-from typing import Any, Literal, NamedTuple, Protocol
+from typing import Literal, NamedTuple, Protocol
 
 import click
 
-from ...client import AsyncClient, Page, Record
+from ...client import AsyncClient, Record
 from ...client.errors import BeyondHighWatermark, UnknownKey
 from ...client.partitions import told
 from ...client.protocol.wire import json_shape
@@ -30,10 +29,9 @@ from .positions import Position, PositionType, tell_of_each
 
 Format = Literal["value", "json"]
 
-_LATER_BYTES_MAX = 128 * MiB
-"""Bytes searched for earlier records after the first one that is too late for `--to`."""
-_PAGE_RECORDS_MIN = 1000
-"""Minimum page size where records are filtered by time."""
+_LONG_SEARCH_BYTES = 128 * MiB
+"""Bytes after the first record that is too late for `--to`, above which a note explains the wait.
+"""
 
 
 class Render(Protocol):
@@ -79,7 +77,9 @@ consistency_option = click.option(
     show_default=True,
     help="linearizable includes every record acknowledged before the command began.",
 )
-_key_option = click.option("--key", help="Only records with this key.")
+_key_option = click.option(
+    "--key", help="Only records with this key; a negative offset counts only these."
+)
 
 
 @click.command(
@@ -148,19 +148,20 @@ async def read(
             )
             await print_all(render, some, count_max)
             return
+        end = stop or Position()
         ranges = {
-            told_as: Range(
-                name, start.offset, await _end_of(client, name, start, stop, consistency)
-            )
+            told_as: await _range_of(client, name, start, end, key, consistency)
             for name, told_as in await partitions_of(client, stream)
         }
         tell_of_each(len(ranges), start, stop)
-        read: ReadPages = partial(client.read_pages, key=key, consistency=consistency)
+        read: ReadPages = partial(
+            client.read_pages,
+            key=key,
+            from_time=start.timestamp,
+            to_time=end.timestamp,
+            consistency=consistency,
+        )
         read = partial(past_gaps, read) if skip_gaps else read
-        until = None if stop is None else stop.timestamp
-        if (start.timestamp, until) != (None, None):
-            bounds = start.timestamp or -inf, inf if until is None else until
-            read = partial(_between, read, *bounds)
         if last is not None:
             newest = await _newest(read, ranges, start.timestamp, last)
             await print_all(render, _found(read, newest, None, count_max), count_max)
@@ -178,17 +179,6 @@ class Range(NamedTuple):
 Ranges = Mapping[str | None, Range]
 """Ranges to read by the partition's label, which is None for a stream without partitions."""
 Found = AsyncGenerator[tuple[str | None, list[Record]], None]
-
-
-async def _between(
-    read: ReadPages, since: float, until: float, *args: Any, **options: Any
-) -> AsyncGenerator[Page, None]:
-    """Yield pages with only the records of [since, until), in ms, whether times ascend or not."""
-    options["page_records"] = max(options["page_records"], _PAGE_RECORDS_MIN)
-    async with aclosing(read(*args, **options)) as pages:
-        async for page in pages:
-            records = [each for each in page.records if since <= (each.timestamp or 0) < until]
-            yield replace(page, records=records)
 
 
 def _found(
@@ -250,6 +240,8 @@ async def print_all(render: Render, found: Found, left: int | None = None) -> in
                 count += len(records)
                 text = render(records, told_as)
                 sys.stdout.buffer.write(text)
+                if not records:  # a long search may follow what was found so far
+                    sys.stdout.buffer.flush()
                 count_more(len(records), len(text))
     sys.stdout.buffer.flush()
     return count
@@ -328,7 +320,9 @@ async def tail(
             names = await partitions_of(client, stream)
             first = start if last is None else Position(timestamp=END_MS)
             tell_of_each(len(names), first)
-            ranges = {told_as: await _range_from(client, name, first) for name, told_as in names}
+            ranges = {
+                told_as: await _range_from(client, name, first, key) for name, told_as in names
+            }
             if last is not None:
                 whole = {told_as: Range(name, None, None) for name, told_as in names}
                 read = partial(client.read_pages, key=key)
@@ -350,50 +344,68 @@ async def tail(
         return
 
 
-async def _range_from(client: AsyncClient, stream: str, start: Position) -> Range:
+async def _range_from(client: AsyncClient, stream: str, start: Position, key: str | None) -> Range:
     """Return the range from `start`; if that is a time, it stops at the current end."""
     if start.timestamp is None:
-        return Range(stream, start.offset, None)
+        return Range(stream, await _offset_of(client, stream, start.offset, key), None)
     end = (await client.stream(stream)).high_watermark
     return Range(stream, await client.offset_at(stream, start.timestamp), end)
 
 
-async def _end_of(
-    client: AsyncClient, stream: str, start: Position, stop: Position | None, consistency: str
-) -> int | None:
-    """Return the offset to stop before; None for the high watermark as it is found."""
-    if stop is None:
-        return None
+async def _range_of(
+    client: AsyncClient,
+    stream: str,
+    start: Position,
+    stop: Position,
+    key: str | None,
+    consistency: str,
+) -> Range:
+    """Return the offsets to read; a time leaves its end of the range open."""
+    first = await _offset_of(client, stream, start.offset, key, consistency)
+    end = await _offset_of(client, stream, stop.offset, key, consistency)
+    if end is not None and end < 0:
+        page = await client.read_page(stream, end, limit=1, consistency=consistency)
+        end = page.records[0].offset if page.records else page.high_watermark
     if stop.timestamp is not None:
-        return await _end_of_search(client, stream, start, stop.timestamp, consistency)
-    assert stop.offset is not None
-    if stop.offset >= 0:
-        return stop.offset
-    page = await client.read_page(stream, stop.offset, limit=1, consistency=consistency)
-    return page.records[0].offset if page.records else page.high_watermark
+        await _note_long_search(client, stream, stop.timestamp)
+    return Range(stream, first, end)
 
 
-async def _end_of_search(
-    client: AsyncClient, stream: str, start: Position, until: int, consistency: str
-) -> int:
-    """Return the offset at which to stop searching for records before `until` (ms).
+async def _offset_of(
+    client: AsyncClient,
+    stream: str,
+    offset: int | None,
+    key: str | None,
+    consistency: str = "local",
+) -> int | None:
+    """Return `offset`; with a key, a negative one is resolved by counting that key's records."""
+    if key is None or offset is None or offset >= 0:
+        return offset
+    left, oldest = -offset, None
+    pages = client.read_pages(
+        stream, key=key, order="desc", page_records=min(left, 10_000), consistency=consistency
+    )
+    async with aclosing(pages):
+        async for page in pages:
+            if records := page.records[:left]:
+                left, oldest = left - len(records), records[-1].offset
+            elif oldest is None:
+                oldest = page.high_watermark
+            if not left:
+                break
+    return oldest
 
-    That is the end of the stream, or far enough after the first later record to cover slightly
-    out-of-order timestamps.
-    """
-    page = await client.read_page(stream, timestamp=until, limit=1, consistency=consistency)
-    end = page.high_watermark
-    if not page.records:
-        return end
+
+async def _note_long_search(client: AsyncClient, stream: str, until: int) -> None:
+    """Say on stderr if much of the stream follows the first record at or after `until` (ms)."""
     info = await client.stream(stream)
+    if info.bytes <= _LONG_SEARCH_BYTES:
+        return
+    later = await client.offset_at(stream, until)
     count = info.high_watermark - info.log_start_offset
-    later = max(page.records[0].offset or 0, start.offset or 0)
-    stop = later + _LATER_BYTES_MAX * count // max(1, info.bytes)
-    if stop < end:
+    if (info.high_watermark - later) * info.bytes > _LONG_SEARCH_BYTES * count:
         click.echo(
-            f"{stream} is searched only up to offset {stop}: the record at {later} is later than"
-            " --to, and earlier ones can follow only if producers set their own timestamps. Use"
-            f" `--from {stop}` to search further",
+            f"{stream} is searched to its end, since producers can set timestamps in any order."
+            f" If yours ascend, `--to {later}` is faster",
             err=True,
         )
-    return min(stop, end)

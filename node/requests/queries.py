@@ -97,10 +97,26 @@ class ReadQuery(StreamQuery, frozen=True, kw_only=True):
     """End before this offset; with `order=desc` at it. A time is refused, even in ms."""
     order: Literal["asc", "desc"] = "asc"
     """Order of the records; `desc` returns the newest first."""
+    from_time: Count | str | UnsetType = UNSET
+    """Return only records with this time or a later one, anywhere in the range; same format as
+    `timestamp`."""
+    to_time: Count | str | UnsetType = UNSET
+    """Return only records with an earlier time, anywhere in the range, all of which is scanned."""
 
     def __post_init__(self) -> None:
         if self.until is not UNSET and is_time_not_offset(self.until, self.offset or None):
             raise invalid("until", f"{OFFSET_HINTS['until']}; got {self.until}")
+
+    @property
+    def times(self) -> range | None:
+        """The requested timestamps, or None for any. Valid after `pages.with_times_in_ms`."""
+        if self.from_time is self.to_time is UNSET:
+            return None
+        assert not isinstance(self.from_time, str)
+        assert not isinstance(self.to_time, str)
+        return range(
+            self.from_time or 0, INTEGER_MAX + 1 if self.to_time is UNSET else self.to_time
+        )
 
     @property
     def key_bytes(self) -> bytes | None:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from cute_logger import Client, TxAppend, TxCommit
+from cute_logger import Client, Record, TxAppend, TxCommit
 from cute_logger.testing.cluster import ProcessCluster, Site
 from support.builds import LEVEL_1, LEVEL_5, LEVEL_6, command_of
 
@@ -50,3 +50,12 @@ def test_client_decodes_responses_of_released_nodes(log: Client, build: Path) ->
         assert log.create_token("t", "read", bytes_per_s=1000)
         assert [(each.bytes_per_s, each.requests_per_s) for each in log.tokens()] == [(1000, None)]
     assert log.trim("s", 1) == 1
+
+    # These nodes do not filter by time, so the client does.
+    log.create_stream("timed")
+    log.produce("timed", [Record(b"", b"\xff", timestamp=ms) for ms in (1, 9, 2, 5, 1, 3)])
+    for order, step in (("asc", 1), ("desc", -1)):
+        for key in (None, b"\xff"):
+            options = {"from_time": 2, "to_time": 9, "order": order, "key": key}
+            found = log.read_iter("timed", page_records=1, **options)
+            assert [record.offset for record in found] == [2, 3, 5][::step]

@@ -35,7 +35,16 @@ from ...requests.problems import Problem, describe, invalid, problem_of
 from ...requests.queries import INTEGER_MAX, ReadQuery
 from ...requests.reads.freshness import before_refusing, with_stream
 from ...requests.reads.log_pages import LogPage
-from ...requests.reads.pages import Page, TextRecord, as_text, end_offset, first_offset, read_page
+from ...requests.reads.pages import (
+    Page,
+    TextRecord,
+    as_text,
+    end_offset,
+    first_offset,
+    read_page,
+    skip_older,
+    with_times_in_ms,
+)
 from ..answers import accepted, begin, delivering, write_in_slices
 from ..bodies import BATCHES, JSON, MSGPACK
 from ..feeds import Seat
@@ -122,6 +131,7 @@ async def follow_records(
     """
     await reach_level(request, query)
     info = await with_stream(request.context, name, query.stream_id)
+    query = await with_times_in_ms(request.context, info, query)
     start = await _start(request, info, query)
     return await answer_open(request, EventStream(request, info, query, media_type, start))
 
@@ -154,7 +164,7 @@ async def _start(request: Request, info: StreamInfo, query: ReadQuery) -> int:
         info = context.live_replica().reads.stream(info.name, info.id)
     if start > info.high_watermark:  # trimmed records are reported as a gap, not an error
         check_range(start, info.log_start_offset, info.high_watermark)
-    return start
+    return await skip_older(context, info, query, start)
 
 
 def _resumed(request: Request) -> int | None:
@@ -305,7 +315,7 @@ class EventStream(OpenRead):
 
     @property
     def feed_key(self) -> Hashable:
-        return self._encode, self._stream.id, self._query.key
+        return self._encode, self._stream.id, self._query.key, self._query.times
 
     async def _step(self) -> bool:
         limit = min(self._records_left, PAGE_RECORDS)
@@ -335,7 +345,13 @@ class EventStream(OpenRead):
     async def _read(self, start: int, end: int, limit: int, wait_ms: int = 0) -> Page:
         until = msgspec.UNSET if end == INTEGER_MAX else end
         query = ReadQuery(
-            offset=start, key=self._query.key, until=until, limit=limit, max_bytes=INTEGER_MAX
+            offset=start,
+            key=self._query.key,
+            from_time=self._query.from_time,
+            to_time=self._query.to_time,
+            until=until,
+            limit=limit,
+            max_bytes=INTEGER_MAX,
         )
         size = min(self._query.max_bytes, _PAGE_BYTES)
         return await read_page(

@@ -9,8 +9,8 @@ concatenated, and headers carry the rest:
     Cute-Index, Cute-Term             as in every response
 
 Batches are whole: the last one contains the `limit`-th record, or is the first one if that alone
-exceeds `max_bytes`, which counts stored bytes. They are not decoded, so `key` and `order=desc`
-require JSON or msgpack.
+exceeds `max_bytes`, which counts stored bytes. They are not decoded, so `key`, `from_time`,
+`to_time` and `order=desc` require JSON or msgpack.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from functools import partial
-from typing import Generic, Literal, TypeAlias
+from typing import Final, Generic, Literal, TypeAlias
 
 import msgspec
 from aiohttp import web
@@ -43,6 +43,8 @@ from ...requests.reads.pages import (
     end_offset,
     first_offset,
     read_page,
+    skip_older,
+    with_times_in_ms,
 )
 from ..answers import deliver, deliver_records, prefers_batches, prefers_msgpack
 from ..bodies import BATCHES
@@ -52,6 +54,7 @@ from .records import SLICE_RECORDS
 
 Why: TypeAlias = Literal["until", "filtered", "start_of_log", "end_of_log", "compacted"]
 """The reason that a page is empty."""
+_FILTERS: Final = ("key", "from_time", "to_time")
 
 
 class RecordPage(msgspec.Struct, Generic[R]):
@@ -91,10 +94,14 @@ async def read_records(request: Request, query: ReadQuery) -> web.StreamResponse
     info = await with_stream(context, name, query.stream_id)
     await context.turns.take(request.slot.share, _cost_us(request, info, query))
     info = await with_stream(context, name, query.stream_id)  # that may have taken a while
+    if not query.from_time is query.to_time is UNSET:
+        query = await with_times_in_ms(context, info, query)
     if query.order == "desc":
         page = await read_page_down(context, info, query)
     else:
         start = await first_offset(context, query, info)
+        if query.from_time is not UNSET:
+            start = await skip_older(context, info, query, start)
         page = await _page_or_wait(request, info, query, start)
     try:
         check_lag(query, page.result.lag_ms)
@@ -121,8 +128,9 @@ def _check(request: Request, query: ReadQuery) -> None:
     if prefers_batches(request):
         if query.order == "desc":
             raise invalid("order", f"{BATCHES} supports only order=asc; request JSON or msgpack")
-        if not isinstance(query.key, UnsetType):
-            raise invalid("key", f"{BATCHES} cannot be filtered; request JSON or msgpack")
+        if not query.key is query.from_time is query.to_time is UNSET:
+            name = next(each for each in _FILTERS if getattr(query, each) is not UNSET)
+            raise invalid(name, f"{BATCHES} cannot be filtered; request JSON or msgpack")
 
 
 def _cost_us(request: Request, info: StreamInfo, query: ReadQuery) -> int:
@@ -247,4 +255,4 @@ def _why(query: ReadQuery, page: Page) -> Why:
         return "until"
     if page.next_offset == page.start:
         return "end_of_log"
-    return "compacted" if isinstance(query.key, UnsetType) else "filtered"
+    return "compacted" if query.key is query.from_time is query.to_time is UNSET else "filtered"

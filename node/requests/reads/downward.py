@@ -32,6 +32,17 @@ async def read_page_down(context: Context, info: StreamInfo, query: ReadQuery) -
     The caller releases the page's `held_bytes`. Raises Problem `throttled`, and what `Reads.read`
     raises.
     """
+    if not isinstance(query.from_time, int):
+        return await _page_down(context, info, query)
+    low = query.until or 0
+    first = await context.live_replica().reads.find_timestamp(info.name, query.from_time)
+    page = await _page_down(context, info, replace(query, until=max(low, first)))
+    if page.next_offset <= first:  # the rest of the range is older than `from_time`
+        page.next_offset = min(page.next_offset, max(low, page.result.log_start_offset))
+    return page
+
+
+async def _page_down(context: Context, info: StreamInfo, query: ReadQuery) -> Page:
     replica = context.live_replica()
     if not isinstance(query.timestamp, UnsetType):
         first = await offset_at(context, info, query.timestamp)
@@ -89,8 +100,9 @@ async def _fill(context: Context, info: StreamInfo, page: Page, query: ReadQuery
     descent = Descent(read, page.start, info.bytes / max(1, count))
     while page.next_offset > low:
         bottom, records_max = low, query.limit - len(page.records)
-        if key is not None:
+        if key is not None or query.times is not None:
             records_max = INTEGER_MAX
+        if key is not None:
             descent.at, bottom = await replica.indexes.skip_absent_down(name, key, low, descent.at)
         try:
             bytes_max = query.max_bytes - page.scanned_bytes

@@ -48,6 +48,8 @@ _UNCOUNTED_BYTES: Final = 16 * KiB
 takes as long as reading it."""
 _FEW: Final = 4
 """A read that wants at most 1/_FEW of a batch decodes only that part."""
+_CANDIDATES_MIN: Final = 1000
+"""Records of a key that one page tests against a range of time, even if its limit is lower."""
 
 
 @dataclass(slots=True)
@@ -114,6 +116,30 @@ async def checked_ms(context: Context, info: StreamInfo, timestamp: int | str, f
     return ms
 
 
+async def with_times_in_ms(context: Context, info: StreamInfo, query: ReadQuery) -> ReadQuery:
+    """Return the query with `from_time` and `to_time` in ms, so that `-10m` stops advancing.
+
+    Raises Problem `invalid_request`.
+    """
+    times = {
+        name: await checked_ms(context, info, time, name)
+        for name in ("from_time", "to_time")
+        if (time := getattr(query, name)) is not UNSET
+    }
+    return msgspec.structs.replace(query, **times)
+
+
+async def skip_older(context: Context, info: StreamInfo, query: ReadQuery, start: int) -> int:
+    """Return `start`, advanced past the oldest records as far as all are before `from_time`."""
+    if not isinstance(query.from_time, int):
+        return start
+    reads = context.live_replica().reads
+    first = await reads.find_timestamp(info.name, query.from_time)
+    if start < reads.find(info.name).log_start_offset:
+        return start  # the reader has to learn of the removed records
+    return max(start, min(first, end_offset(query)))
+
+
 def end_offset(query: ReadQuery) -> int:
     """Return the offset before which the read ends."""
     return INTEGER_MAX if isinstance(query.until, UnsetType) else query.until
@@ -174,14 +200,20 @@ async def page_by_index(
     """Return a page of the query's key from the index on keys; None if the stream must be read."""
     if (key := query.key_bytes) is None:
         return None
-    is_down = query.order == "desc"
+    is_down, times = query.order == "desc", query.times
+    limit = query.limit if times is None else max(query.limit, _CANDIDATES_MIN)
     found = await context.live_replica().indexes.of_key(
-        stream, key, offsets, limit=query.limit, bytes_max=bytes_max, is_descending=is_down
+        stream, key, offsets, limit=limit, bytes_max=bytes_max, is_descending=is_down
     )
     if found is None:
         return None
     start = offsets.stop if is_down else offsets.start
     page = Page(found.result, found.records, start, found.next_offset, 0, found.size)
+    if times is not None:
+        page.records = [each for each in found.records if each.timestamp in times]
+        if len(page.records) > query.limit:
+            del page.records[query.limit :]
+            page.next_offset = page.records[-1].offset + (0 if is_down else 1)
     hold(context, page, found.size + _RECORD_BYTES * len(found.records))
     return page
 
@@ -189,7 +221,7 @@ async def page_by_index(
 def _expected_bytes(stream: StreamInfo, query: ReadQuery, bytes_max: int) -> int:
     """Estimate the bytes of `query.limit` records from the stream's average record."""
     count = stream.high_watermark - stream.log_start_offset
-    if query.key is not UNSET or not count:
+    if not (count and query.key is query.from_time is query.to_time is UNSET):
         return bytes_max
     return min(bytes_max, 4 * KiB + 5 * query.limit * stream.bytes // (4 * count))
 
@@ -294,7 +326,7 @@ def _take_up(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
     """Return whether the page takes the whole batch and has room left: the fast path."""
     return (
-        query.key is UNSET
+        query.key is query.from_time is query.to_time is UNSET
         and page.next_offset <= batch.base_offset
         and (query.until is UNSET or batch.next_offset <= query.until)
         and len(page.records) + batch.count < query.limit
@@ -305,15 +337,17 @@ def _is_whole(page: Page, query: ReadQuery, batch: Batch, body: Buffer) -> bool:
 def take_records(
     page: Page, query: ReadQuery, records: Iterable[StoredRecord], body_bytes: int, *, passed: int
 ) -> bool:
-    """Add the records that have the query's key to the page; return False once it is full.
+    """Add the records of the query's key and times to the page; return False once it is full.
 
     From a body larger than `max_bytes` it takes the records that fit, at least one. The page
     continues at the last record's offset plus `passed`.
     """
-    key = query.key_bytes
+    key, times = query.key_bytes, query.times
     bytes_left = query.max_bytes if BATCH_HEADER_SIZE + body_bytes > query.max_bytes else None
     for record in records:
-        if key is not None and record.key != key:
+        if (key is not None and record.key != key) or (
+            times is not None and record.timestamp not in times
+        ):
             page.next_offset = record.offset + passed
             continue
         if bytes_left is not None:
@@ -329,7 +363,7 @@ def take_records(
 
 def _is_few(query: ReadQuery, batch: Batch, body: Buffer) -> bool:
     """Return whether so little of the batch is wanted that decoding only that is cheaper."""
-    if not isinstance(query.key, UnsetType):
+    if not query.key is query.from_time is query.to_time is UNSET:
         return False
     return _FEW * query.limit <= batch.count or _FEW * query.max_bytes <= len(body)
 

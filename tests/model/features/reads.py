@@ -82,6 +82,27 @@ async def by_time(view: View) -> None:
 
 
 @reader
+async def between_times(view: View) -> None:
+    for partition, kept in view.kept.items():
+        times = [EPOCH_MS + view.random.randrange(SPAN_MS), *(row.timestamp for row in rows(kept))]
+        since, until = sorted(view.random.choices(times, k=2))
+        since, until = view.random.choice([(since, until), (since, None), (None, until)])
+        key = view.random.choice([None, view.random.choice(view.run.contents.keys)])
+        order, step = view.random.choice([("asc", 1), ("desc", -1)])
+        wanted = [
+            row
+            for row in rows(kept)
+            if (since or 0) <= row.timestamp and (until is None or row.timestamp < until)
+            if key in (None, row.key)
+        ]
+        options = {"from_time": since, "to_time": until, "key": key, "order": order}
+        size = view.random.choice([7, 5_000])
+        found = await listed(view.log.read_iter(partition.name, page_records=size, **options))
+        what = f"{partition.name} in the times [{since}, {until}), key {key!r:.40} {order}"
+        expect(what, rows_of(found), wanted[::step])
+
+
+@reader
 async def by_key(view: View) -> None:
     for partition, kept in view.kept.items():
         for key in view.random.sample(view.run.contents.keys, 2):
