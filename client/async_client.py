@@ -12,6 +12,8 @@ from os import PathLike, getpid
 from socket import gethostname
 from typing import Any, get_args
 
+from msgspec import UNSET, UnsetType
+
 from ..common.moments import moment_ms, parse_place
 from .api.base import DEFAULT_TIMEOUT_S, each_record
 from .api.cluster import ClusterCalls
@@ -42,7 +44,7 @@ from .producer.producer import BATCH_RECORDS_MAX, BatchingProducer, ProducerConf
 from .producer.producer_pool import ProducerPool, RegisteredProducer, Stamp
 from .protocol import wire
 from .protocol.batches import Packed, append_of, largest_record, pack_rows_aside, row_of
-from .record import Record, records_of
+from .record import Data, Record, records_of
 from .signatures import takes_as
 from .tail.pushed_pages import PushedPages, ReadPosition
 from .tail.tail import OnGap, Tail
@@ -109,9 +111,10 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
     async def produce(
         self,
         stream: str,
-        value: Record | bytes | str | list[Record | bytes | str] | None,
+        value: Record | Data | Sequence[Record | Data] | UnsetType | None = UNSET,
         *,
-        key: bytes | str | None = None,
+        json: object = UNSET,
+        key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
         if_offset: int | None = None,
@@ -123,6 +126,9 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         timeout: float | None = None,
     ) -> Receipt:
         """Append one record, or a list as one atomic batch, exactly once.
+
+        `json` takes the place of `value`, and is encoded as one record: a dict, list, dataclass,
+        msgspec struct or pydantic model. A `value` of None is a tombstone; `json=None` is `null`.
 
         On return the batch is on the disks of a majority. `if_offset` appends only if that is the
         stream's next offset; `only_if` only if an `Unchanged` or `NoMatch` condition holds, or all
@@ -136,7 +142,7 @@ class AsyncClient(ReadCalls, StreamCalls, LogCalls, JobCalls, IndexCalls, Cluste
         with partitions, it limits all of the append's conditions to that partition.
         """
         name = checked_stream(stream)
-        records = records_of(value, key=key, headers=headers, timestamp=timestamp)
+        records = records_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
         if only_if is not None:
             only_if = await self._worded(name, only_if, timeout)
         conditions = conditions_of(if_offset, only_if, stream_id)

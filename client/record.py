@@ -3,15 +3,21 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import cache
-from typing import TYPE_CHECKING, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, TypeAlias, TypeVar, overload
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from ..common.headers import HeaderList, ShownHeaders, mapping_of, merged, pairs_of
 from ..common.moments import due_header, due_ms, is_doubtful, moment_ms
+from .json_values import decoder_for, to_json
+
+T = TypeVar("T")
+Data: TypeAlias = bytes | bytearray | memoryview | str
+"""A key or value to send; a str is sent as UTF-8."""
 
 _log = logging.getLogger(__name__)
 
@@ -36,7 +42,7 @@ NO_HEADERS: Mapping[str, str] = _NoHeaders()
 TIMESTAMP_MAX = 2**63 - 1
 
 
-class _Given(msgspec.Struct, frozen=True, gc=False):
+class _RecordFields(msgspec.Struct, frozen=True, gc=False):
     """The fields of a `Record`.
 
     A msgspec struct, because millions are read: it is made in a tenth of the time that a frozen
@@ -48,31 +54,35 @@ class _Given(msgspec.Struct, frozen=True, gc=False):
     key: bytes | None = None
     headers: Mapping[str, str] = {}
     """Header values by name. Repeated names, bytes and None are complete only in `header_list`."""
-    timestamp: int | None = None
+    # `| Any` stands for None. These fields are set in the records that were read, so type checkers
+    # should allow a test for None, but not demand one.
+    timestamp: int | Any = None
     """Time in ms since the epoch; if it is sent as None, the leader's clock is used."""
-    offset: int | None = None
+    offset: int | Any = None
+    """Number of the record in its stream; None unless the record was read."""
     header_list: HeaderList | None = None
-    stream: str | None = None
+    stream: str | Any = None
     """Name of the record's stream or partition, if it was read from the global order."""
-    index: int | None = None
+    index: int | Any = None
     """Raft index of the entry that appended it, if it was read from the global order. An entry may
     have many records.
     """
 
 
-class Record(_Given, frozen=True, gc=False):
+class Record(_RecordFields, frozen=True, gc=False):
     """One record. `offset` is None unless the record was read from a stream.
 
-    In a record to be sent, `timestamp` may also be a datetime with a time zone, or a string.
+    In a record to be sent, `value` and `key` may also be a str, and `timestamp` a datetime with a
+    time zone, or a string.
     """
 
     if TYPE_CHECKING:
 
         def __init__(
             self,
-            value: bytes | None,
-            key: bytes | None = None,
-            headers: Mapping[str, str] = {},
+            value: Data | None,
+            key: Data | None = None,
+            headers: Mapping[str, str] | None = {},
             timestamp: int | str | datetime | None = None,
             offset: int | None = None,
             header_list: HeaderList | None = None,
@@ -86,8 +96,46 @@ class Record(_Given, frozen=True, gc=False):
 
         Kafka's clients may repeat a name, and may send None or bytes that are not UTF-8 as a value.
         """
-        given = super().header_list
-        return pairs_of(self.headers) if given is None else given
+        pairs = super().header_list
+        return pairs_of(self.headers) if pairs is None else pairs
+
+    @staticmethod
+    def with_json(
+        value: object,
+        key: Data | None = None,
+        headers: Mapping[str, str] | None = None,
+        timestamp: int | str | datetime | None = None,
+    ) -> Record:
+        """Return a record whose value is `value` as JSON, for a batch or a transaction.
+
+        Raises TypeError or ValueError for a value that JSON cannot represent.
+        """
+        return record_of(json=value, key=key, headers=headers, timestamp=timestamp)
+
+    @overload
+    def json(self, kind: type[T]) -> T: ...
+    @overload
+    def json(self, kind: object = ...) -> Any: ...
+    def json(self, kind: Any = Any) -> Any:
+        """Parse the value as JSON, and validate it as the type `kind` if that is given.
+
+        `kind` is a dataclass, a msgspec struct, a pydantic model, or an annotation such as
+        `list[Order]`. Raises ValueError for a tombstone, for invalid JSON, and for JSON that does
+        not match `kind`; its `__cause__` is the error of msgspec or pydantic.
+        """
+        if self.value is None:
+            raise ValueError(f"{self._name()}: expected JSON, got a tombstone (its value is None)")
+        decode = decoder_for(kind)
+        try:
+            return decode(self.value)
+        except (ValueError, msgspec.DecodeError, RecursionError) as error:
+            name = kind.__name__ if isinstance(kind, type) else kind
+            expected = "JSON" if kind is Any else f"JSON for {name}"
+            raise ValueError(f"{self._name()}: invalid {expected}: {error}") from error
+
+    def _name(self) -> str:
+        offset = "" if self.offset is None else f" at offset {self.offset}"
+        return f"record{offset}" + ("" if self.stream is None else f" of stream {self.stream}")
 
     def __repr__(self) -> str:
         names = ["value", "key", "headers", "timestamp", "offset"]
@@ -99,9 +147,10 @@ class Record(_Given, frozen=True, gc=False):
 
 
 def record_of(
-    value: Record | bytes | str | None,
+    value: Record | Data | UnsetType | None = UNSET,
     *,
-    key: bytes | str | None = None,
+    json: object = UNSET,
+    key: Data | None = None,
     headers: Mapping[str, str] | None = None,
     timestamp: int | str | datetime | None = None,
 ) -> Record:
@@ -111,6 +160,9 @@ def record_of(
     `timestamp`, and for a timestamp out of range.
     """
     is_copy = False
+    if value is UNSET or json is not UNSET:
+        check_one_source("a value", value, json)
+        value = to_json(json)
     if isinstance(value, Record):
         if key is not None or headers is not None or timestamp is not None:
             raise ValueError("with a Record, set key, headers and timestamp in the Record itself")
@@ -129,9 +181,10 @@ def record_of(
 
 
 def records_of(
-    value: Record | bytes | str | list[Record | bytes | str] | None,
+    value: Record | Data | Sequence[Record | Data] | UnsetType | None,
     *,
-    key: bytes | str | None = None,
+    json: object = UNSET,
+    key: Data | None = None,
     headers: Mapping[str, str] | None = None,
     timestamp: int | str | datetime | None = None,
 ) -> list[Record]:
@@ -139,15 +192,22 @@ def records_of(
 
     Raises TypeError and ValueError as `record_of` does, and ValueError for an empty list.
     """
-    if not isinstance(value, list | tuple):
-        return [record_of(value, key=key, headers=headers, timestamp=timestamp)]
+    if isinstance(value, Data) or not isinstance(value, Sequence):
+        return [record_of(value, json=json, key=key, headers=headers, timestamp=timestamp)]
+    check_one_source("a value", value, json)
     if not value:
         raise ValueError("a batch needs at least one record")
     if key is not None or headers is not None or timestamp is not None:
         raise ValueError("with a list, set key, headers and timestamp in each Record")
     if any(item is None for item in value):
         raise TypeError("the list contains None; for a tombstone use Record(None, key=…)")
-    return [record_of(item) for item in value]
+    return [record_of(item) for item in value]  # type: ignore[arg-type]  # mypy expects bytes here
+
+
+def check_one_source(name: str, value: object, json: object) -> None:
+    """Raise TypeError unless exactly one of `value` and `json` is given."""
+    if (value is UNSET) == (json is UNSET):
+        raise TypeError(f"expected {name} or json=, got {'neither' if json is UNSET else 'both'}")
 
 
 def _bytes_of(name: str, value: object) -> bytes | None:
@@ -157,7 +217,8 @@ def _bytes_of(name: str, value: object) -> bytes | None:
         return utf8(name, value)
     if isinstance(value, bytes | bytearray | memoryview):
         return bytes(value)
-    raise TypeError(f"{name}: expected bytes or str, got {type(value).__name__}")
+    hint = "; for JSON use json= or Record.with_json" if name == "value" else ""
+    raise TypeError(f"{name}: expected bytes or str, got {type(value).__name__}{hint}")
 
 
 def utf8(name: str, text: str) -> bytes:
@@ -165,9 +226,9 @@ def utf8(name: str, text: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        strange = text[error.start : error.start + 1]
+        surrogate = text[error.start : error.start + 1]
         raise ValueError(
-            f"{name}: {strange!r} cannot be encoded as UTF-8; pass bytes instead"
+            f"{name}: {surrogate!r} cannot be encoded as UTF-8; pass bytes instead"
         ) from None
 
 
@@ -209,12 +270,12 @@ def _checked_timestamp(timestamp: object) -> int:
     if not 0 <= ms <= TIMESTAMP_MAX:
         raise ValueError(f"timestamp: {timestamp} is not between 0 and 2**63 - 1 ms")
     if is_doubtful(ms):
-        _tell_of_seconds()
+        _warn_of_seconds()
     return ms
 
 
 @cache
-def _tell_of_seconds() -> None:
+def _warn_of_seconds() -> None:
     """Warn once: a program that sends one such timestamp sends many."""
     _log.warning(
         "timestamp: a record is dated early 1970 or after 9999; expected ms since the epoch"

@@ -10,13 +10,15 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self
 
+from msgspec import UNSET, UnsetType
+
 from .errors import ClientUnusable, CuteError
 from .loop_thread import LoopThread
-from .producer.bulk import Bulk
+from .producer.bulk import Bulk, listed_values
 from .producer.producer import BatchingProducer, add_failure
 from .producer.sent_future import SentFuture
 from .protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from .record import Record, record_of
+from .record import Data, Record, record_of
 
 
 class SyncProducer:
@@ -56,21 +58,29 @@ class SyncProducer:
 
     def send(
         self,
-        value: Record | bytes | str | None,
+        value: Record | Data | UnsetType | None = UNSET,
         *,
-        key: bytes | str | None = None,
+        json: object = UNSET,
+        key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
     ) -> SentFuture[int]:
         """Accept one record and return the future of its offset; wait while the buffer is full.
 
-        Raises TypeError or ValueError for a record that cannot be sent, RuntimeError when closed.
+        `json` takes the place of `value`, as in `produce`. Raises TypeError or ValueError for a
+        record that cannot be sent, RuntimeError when closed.
         """
-        if type(value) is bytes and key is None and headers is None and timestamp is None:
+        if (
+            type(value) is bytes
+            and json is UNSET
+            and key is None
+            and headers is None
+            and timestamp is None
+        ):
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            row = row_of(record_of(value, key=key, headers=headers, timestamp=timestamp))
+            row = row_of(record_of(value, json=json, key=key, headers=headers, timestamp=timestamp))
             size = row_size(row)
         outcome: SentFuture[int] = SentFuture()
         while not self._hand_over(row, size, outcome):
@@ -129,15 +139,23 @@ class SyncProducer:
         self.take_over()
         await self._producer.wait_for_room(size)
 
-    def send_many(self, values: Iterable[Record | bytes | str]) -> SentFuture[list[int]]:
+    def send_many(
+        self,
+        values: Iterable[Record | Data] | UnsetType = UNSET,
+        *,
+        json: Iterable[object] | UnsetType = UNSET,
+    ) -> SentFuture[list[int]]:
         """Accept many records and return one future of all their offsets; wait for room as `send`.
+
+        `json` takes the place of `values`: each of its items is encoded as one record.
 
         All values are checked first, and may go in several batches. The future fails with Refused
         if none was written, and with MixedOutcome if outcomes differ; see
         `BatchingProducer.send_many`.
         """
         future: SentFuture[list[int]] = SentFuture()
-        bulk = Bulk(values, future)  # in this thread: a generator is the caller's code
+        # In this thread: a generator is the caller's code.
+        bulk = Bulk(listed_values(values, json), future)
         self._thread.run(self._take_many(bulk))
         return future
 

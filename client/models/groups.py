@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import InitVar, dataclass, field
 
-from ..record import Record
+from msgspec import UNSET, UnsetType
+
+from ..record import Data, Record, check_one_source
 from .conditions import Condition
 from .decoding import Decoder, field_of, list_of
 from .streams import Receipt, receipt_from
@@ -101,16 +103,23 @@ class GroupInfo:
 
 @dataclass(frozen=True, slots=True)
 class TxAppend:
-    """One atomic batch of a transaction."""
+    """One atomic batch of a transaction: `records`, or one record given as `json`."""
 
     stream: str
-    records: Record | bytes | str | list[Record | bytes | str]
+    records: Record | Data | Sequence[Record | Data] | UnsetType = UNSET
     if_offset: int | None = None
     """A condition: the stream's next offset, after the transaction's earlier appends."""
     only_if: Condition | Sequence[Condition] | None = None
     """An `Unchanged` or `NoMatch` condition, or several that must all hold."""
     stream_id: str | None = None
     """A condition: the stream's id, from the page or receipt that gave `if_offset`."""
+    json: InitVar[object] = field(default=UNSET, kw_only=True)
+    """A value to encode as JSON, at once. For a key or headers, use `Record.with_json`."""
+
+    def __post_init__(self, json: object) -> None:
+        check_one_source("records", self.records, json)
+        if json is not UNSET:
+            object.__setattr__(self, "records", Record.with_json(json))
 
 
 @dataclass(frozen=True, slots=True)

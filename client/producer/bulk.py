@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate, chain
-from typing import TypeAlias
+from typing import Any, TypeAlias
+
+from msgspec import UNSET, UnsetType
 
 from ..errors import CuteError, MixedOutcome, Refused
+from ..json_values import is_pydantic, to_json
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from ..record import Record, records_of
+from ..record import Data, Record, check_one_source, records_of
 from .sent_future import SentFuture
 from .unseen import AnyFuture
 
@@ -56,11 +59,11 @@ class Bulk:
 
     def __init__(
         self,
-        values: Iterable[Record | bytes | str],
+        values: Sequence[Record | Data],
         future: asyncio.Future[list[int]] | SentFuture[list[int]],
     ) -> None:
         """Check all `values`. Raises TypeError or ValueError for one that cannot be sent."""
-        self._rows, sizes = _rows_and_sizes(listed_values(values))
+        self._rows, sizes = _rows_and_sizes(values)
         self._ends = [0, *accumulate(sizes)]
         self._taken = 0
         self._parts: list[BulkPart] = []
@@ -117,15 +120,35 @@ class Bulk:
             self.future.set_exception(MixedOutcome([*zip(counts, outcomes, strict=True)]))
 
 
-def listed_values(values: Iterable[Record | bytes | str]) -> list[Record | bytes | str]:
-    """Return `values` as a list. Raises TypeError for a single value, such as a str."""
-    if isinstance(values, str | bytes | bytearray | memoryview | Record):
-        raise TypeError(f"values: expected an iterable of values, got {type(values).__name__}")
-    return [*values]
+def listed_values(
+    values: Iterable[Record | Data] | UnsetType, json: Iterable[object] | UnsetType
+) -> Sequence[Record | Data]:
+    """Return `values` as a list, or else the items of `json`, encoded."""
+    check_one_source("values", values, json)
+    if json is UNSET:
+        return [*_checked_iterable("values", values)]
+    return [*map(to_json, _checked_iterable("json", json))]
+
+
+def _checked_iterable(name: str, values: object) -> Any:
+    """Raise TypeError for a single value, even if it can be iterated.
+
+    A str would yield its characters, a dict its keys, and a data frame the names of its columns.
+    """
+    kind: Any = type(values)
+    is_frame = hasattr(kind, "columns") and not callable(kind.columns)
+    has_iter = hasattr(kind, "__iter__") and not is_pydantic(kind)
+    if (
+        isinstance(values, Data | Mapping)
+        or is_frame
+        or not (has_iter or hasattr(kind, "__getitem__"))
+    ):
+        raise TypeError(f"{name}: expected an iterable of values, got {kind.__name__}")
+    return values
 
 
 def _rows_and_sizes(
-    items: list[Record | bytes | str],
+    items: Sequence[Record | Data],
 ) -> tuple[Sequence[RecordRow | bytes], list[int]]:
     if set(map(type, items)) == {bytes}:
         bare: list[bytes] = items  # type: ignore[assignment]  # checked in the line above

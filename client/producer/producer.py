@@ -14,11 +14,13 @@ from time import monotonic
 from types import TracebackType
 from typing import Self
 
+from msgspec import UNSET, UnsetType
+
 from ..arguments import checked_compression, checked_count
 from ..errors import ClientUnusable, CuteError, Refused
 from ..protocol.batches import BARE_ROW_BYTES, RecordRow, row_of, row_size
-from ..record import Record, record_of
-from .bulk import Bulk
+from ..record import Data, Record, record_of
+from .bulk import Bulk, listed_values
 from .pending_batch import PendingBatch
 from .producer_pool import RegisteredProducer
 from .send_window import SendBatch, SendWindow
@@ -119,22 +121,30 @@ class BatchingProducer:
 
     async def send(
         self,
-        value: Record | bytes | str | None,
+        value: Record | Data | UnsetType | None = UNSET,
         *,
-        key: bytes | str | None = None,
+        json: object = UNSET,
+        key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
     ) -> asyncio.Future[int]:
         """Accept one record and return the future of its offset; wait while the buffer is full.
 
-        Raises TypeError or ValueError for a record that cannot be sent, RuntimeError when closed.
+        `json` takes the place of `value`, as in `produce`. Raises TypeError or ValueError for a
+        record that cannot be sent, RuntimeError when closed.
         """
-        if type(value) is bytes and key is None and headers is None and timestamp is None:
+        if (
+            type(value) is bytes
+            and json is UNSET
+            and key is None
+            and headers is None
+            and timestamp is None
+        ):
             # Fast path for a bare value, the most common record: this runs millions of times.
             row: RecordRow | bytes = value
             size = len(value) + BARE_ROW_BYTES
         else:
-            row = row_of(record_of(value, key=key, headers=headers, timestamp=timestamp))
+            row = row_of(record_of(value, json=json, key=key, headers=headers, timestamp=timestamp))
             size = row_size(row)
         if self._is_turn_due or self._buffered_bytes + size > self._buffer_bytes:
             await self.wait_for_room(size)
@@ -158,8 +168,15 @@ class BatchingProducer:
         batch.add(row, size, future)
         self._see_added(batch, size)
 
-    async def send_many(self, values: Iterable[Record | bytes | str]) -> asyncio.Future[list[int]]:
+    async def send_many(
+        self,
+        values: Iterable[Record | Data] | UnsetType = UNSET,
+        *,
+        json: Iterable[object] | UnsetType = UNSET,
+    ) -> asyncio.Future[list[int]]:
         """Accept many records and return one future of all their offsets; wait for room as `send`.
+
+        `json` takes the place of `values`: each of its items is encoded as one record.
 
         Records stay in order with those of `send`, at a fraction of its cost per record. All values
         are checked before the first is accepted. They go in as many batches as the limits require,
@@ -173,7 +190,7 @@ class BatchingProducer:
         Raises TypeError or ValueError for values that cannot be sent, RuntimeError when closed.
         """
         future: asyncio.Future[list[int]] = self._bound_loop().create_future()
-        await self.take_many(Bulk(values, future))
+        await self.take_many(Bulk(listed_values(values, json), future))
         return future
 
     async def take_many(self, bulk: Bulk) -> None:

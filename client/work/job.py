@@ -6,12 +6,14 @@ import logging
 from collections.abc import Callable
 from time import monotonic
 from types import TracebackType
-from typing import Self
+from typing import Any, Self, TypeVar, overload
 
 from ..errors import LeaseLost
 from ..record import Record
 from ..uptime import uptime_s
 from .exchange import Said
+
+T = TypeVar("T")
 
 _log = logging.getLogger(__name__)
 
@@ -68,6 +70,14 @@ class Job:
         self.taken_at = monotonic()
         self._end = end
         self._stream = stream
+
+    @overload
+    def json(self, kind: type[T]) -> T: ...
+    @overload
+    def json(self, kind: object = ...) -> Any: ...
+    def json(self, kind: Any = Any) -> Any:
+        """Return `record.json(kind)`. Call it inside `with job`, so that bad JSON fails the job."""
+        return self.record.json(kind)
 
     def said(self, kind: str, delay_s: int = 0, error: str = "") -> Said:
         assert self.record.offset is not None

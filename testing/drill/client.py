@@ -12,16 +12,16 @@ from datetime import datetime
 from math import inf
 from typing import Any, Final, TypeAlias
 
-from msgspec import structs
+from msgspec import UNSET, UnsetType, structs
 
 from ...client import AsyncClient, Page, Receipt, Record, Refused, TxAppend, TxReceipt
 from ...client.api.read_options import ReadOptions
 from ...client.producer.producer import BatchingProducer
-from ...client.record import records_of
+from ...client.record import Data, records_of
 from ..sim.engine.checks.history import Outcome
 from .observations import HEADER, Append, Observations, Read, mark_of
 
-Value: TypeAlias = Record | bytes | str | None
+Value: TypeAlias = Record | Data | UnsetType | None
 _numbers: Final = map((secrets.token_hex(4) + "-{}").format, itertools.count())
 """Numbers for records and clients, unique across drills."""
 
@@ -40,15 +40,16 @@ class ObservedClient(AsyncClient):
     async def produce(
         self,
         stream: str,
-        value: Value | list[Record | bytes | str],
+        value: Value | Sequence[Record | Data] = UNSET,
         *,
-        key: bytes | str | None = None,
+        json: object = UNSET,
+        key: Data | None = None,
         headers: Mapping[str, str] | None = None,
         timestamp: int | str | datetime | None = None,
         idempotency_key: str | None = None,
         **options: Any,
     ) -> Receipt:
-        given = records_of(value, key=key, headers=headers, timestamp=timestamp)
+        given = records_of(value, json=json, key=key, headers=headers, timestamp=timestamp)
         records, append = self._begin(stream, given, idempotency_key)
         try:
             receipt = await super().produce(
@@ -91,7 +92,7 @@ class ObservedClient(AsyncClient):
         producer = super().producer(stream, **options)
         send = producer.send
 
-        async def observed_send(value: Value, **fields: Any) -> Future[int]:
+        async def observed_send(value: Value = UNSET, **fields: Any) -> Future[int]:
             (record,), append = self._begin(stream, records_of(value, **fields))
 
             def note(future: Future[int]) -> None:

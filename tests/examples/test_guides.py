@@ -154,6 +154,7 @@ def test_shell_guide_commands_run(cluster: CuteCluster) -> None:
 def test_python_examples_print_the_documented_output(cluster: CuteCluster) -> None:
     assert [python(cluster, each) for each in programs("docs/python.md")] == [
         "0 b'c7' b'two apples'\n",
+        "{'customer': 'ann', 'total': '3.20'}\n6.40\n",
         "1 10000\n",
         "somebody was faster, at offset 1\n",
         "",
@@ -165,8 +166,8 @@ def test_the_readmes_program_reads_what_it_wrote_and_resumes(cluster: CuteCluste
     output = Path("output")
     for offset in (1, 2):
         with started(cluster, program, output):
-            wait_for_offset(cluster, "billing", "orders", offset)
-    assert output.read_text() == "0 b'c7' b'a pear'\n1 b'c7' b'a pear'\n"
+            wait_for_offset(cluster, "billing", "sales", offset)
+    assert output.read_text() == "0 pear 2\n1 pear 2\n"
 
 
 def test_a_job_that_fails_becomes_a_dead_letter_and_is_resent(cluster: CuteCluster) -> None:

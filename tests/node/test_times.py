@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from cute_logger.client import AsyncClient, InvalidRequest, Record
-from cute_logger.client.record import _tell_of_seconds
+from cute_logger.client.record import _warn_of_seconds
 
 NOON = datetime(2026, 1, 31, 12, tzinfo=UTC)
 NOON_MS = 1_769_860_800_000
@@ -58,7 +58,7 @@ async def test_seconds_are_distinguished_from_milliseconds(node, log, caplog) ->
 
     # Who has always used them goes on.
     await log.create_stream("old")
-    _tell_of_seconds.cache_clear()
+    _warn_of_seconds.cache_clear()
     with caplog.at_level(logging.WARNING, "cute_logger"):
         await log.produce("old", b"", timestamp=now_s)
     assert "expected ms since the epoch" in caplog.text

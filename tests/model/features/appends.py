@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import base64
+import json
 from types import SimpleNamespace
 from typing import Any
 
 import msgpack
 
-from cute_logger.client import TxAppend, TxCommit
+from cute_logger.client import Record, TxAppend, TxCommit
 from cute_logger.common.headers import in_json
 
 from ..contents import stamped
@@ -54,6 +55,26 @@ async def produce_batching(run: Run) -> None:
     offsets = [await future for future in sent]
     expect("offsets", offsets, list(range(partition.end, partition.end + len(contents))))
     run.model.write(each_to(partition, contents))
+
+
+@operation(weight=2, is_retried=True)
+async def produce_json(run: Run) -> None:
+    """Append a value with `json=` in each way, and decode it again."""
+    partition = await run.partition()
+    key = run.random.choice(run.contents.keys)
+    value = run.random.choice([None, 'é\0"', 2**70, [], [0.5, {"": None}]])
+    data = json.dumps(value, ensure_ascii=False, separators=(",", ":")).encode()
+    content = stamped(run.random, Content(key, data))
+    options = {"key": key, "timestamp": content.timestamp}
+    receipt = await run.log.produce(partition.name, json=value, **options)
+    run.model.acknowledge(partition, [content], receipt)
+    done = await run.log.transact([TxAppend(partition.name, Record.with_json(value, **options))])
+    run.model.acknowledge(partition, [content], done.appends[0])
+    async with run.log.producer(partition.name) as producer:
+        sent = await producer.send(json=value, **options)
+    expect("offset", await sent, partition.end)
+    run.model.write(each_to(partition, [content]))
+    expect("decoded value", content.record().json(), value)
 
 
 @operation(weight=3)

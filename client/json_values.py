@@ -1,0 +1,122 @@
+"""Record values as JSON: encoding for `json=`, and decoding for `Record.json`.
+
+msgspec does the work. Pydantic's types are passed to pydantic, so that their validators, aliases
+and serializers apply; it is imported only when such a type turns up.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from datetime import date, datetime
+from functools import lru_cache, partial
+from typing import Any, get_args
+from uuid import UUID
+
+import msgspec
+
+
+def to_json(value: object) -> bytes:
+    """Return `value` as compact JSON in UTF-8.
+
+    Raises TypeError for a type that JSON cannot represent, and ValueError for such a value.
+    """
+    try:
+        data = _encoder.encode(value)
+        if b"null" in data:  # msgspec also writes null for NaN and the infinities
+            _check_finite(msgspec.to_builtins(value, str_keys=True, enc_hook=_simplified))
+    except TypeError as error:
+        raise TypeError(f"json: {error}") from error
+    except RecursionError:
+        raise ValueError("json: the value contains itself, or is nested too deeply") from None
+    except ValueError as error:
+        raise ValueError(f"json: {error}") from error
+    return data
+
+
+def _simplified(value: Any) -> object:
+    """Return a value that msgspec cannot encode as one that it can."""
+    if is_pydantic(type(value)):
+        from pydantic_core import to_jsonable_python
+
+        fallback = partial(msgspec.to_builtins, str_keys=True, enc_hook=_simplified)
+        return to_jsonable_python(value, by_alias=True, fallback=fallback)
+    for base, convert in _CONVERSIONS:
+        if isinstance(value, base):
+            return convert(value)
+    raise TypeError(f"cannot encode a value of type {type(value).__name__}")
+
+
+# msgspec refuses most subclasses, such as Django's SafeString or numpy's float64.
+_CONVERSIONS: Sequence[tuple[type, Callable[[Any], object]]] = (
+    (str, str.__str__),
+    (int, int),
+    (float, float),
+    (datetime, lambda value: datetime.combine(datetime.date(value), datetime.timetz(value))),
+    (date, date.isoformat),
+    (UUID, str),
+    (msgspec.Raw, msgspec.json.decode),
+    (bytes, bytes),
+    (Mapping, dict),
+    (Sequence, list),
+)
+_encoder = msgspec.json.Encoder(enc_hook=_simplified)
+_strict_encoder = json.JSONEncoder(allow_nan=False, check_circular=False)
+
+
+def _check_finite(value: object) -> None:
+    try:
+        _strict_encoder.encode(value)
+    except ValueError:
+        raise ValueError("cannot encode NaN or an infinite float; use None or a string") from None
+
+
+def is_pydantic(kind: object) -> bool:
+    """Return True for a pydantic model or dataclass, and for field types such as `HttpUrl`."""
+    return isinstance(kind, type) and (
+        hasattr(kind, "__pydantic_validator__") or hasattr(kind, "__get_pydantic_core_schema__")
+    )
+
+
+@lru_cache(maxsize=256)
+def decoder_for(kind: Any) -> Callable[[bytes | str], Any]:
+    """Return a function that parses JSON, and validates it as the type `kind`.
+
+    The function raises ValueError or msgspec.DecodeError.
+    """
+    if any(map(is_pydantic, _types_in(kind, set()))) and not _contains_struct(kind):
+        from pydantic import TypeAdapter
+
+        return TypeAdapter(kind).validate_json
+    return msgspec.json.Decoder(kind, dec_hook=_converted).decode
+
+
+def _converted(kind: Any, value: Any) -> object:
+    """Return parsed JSON as an instance of a type that msgspec does not know."""
+    if not is_pydantic(kind):
+        if isinstance(value, kind):
+            return value
+        raise TypeError(f"cannot decode a value of type {kind.__name__}")
+    if not _contains_struct(kind):
+        return decoder_for(kind)(_encoder.encode(value))
+    # Pydantic accepts a msgspec struct only as an instance.
+    for name, field in kind.model_fields.items():
+        key = field.alias or name
+        if isinstance(value, dict) and key in value and _contains_struct(field.annotation):
+            value[key] = decoder_for(field.annotation)(_encoder.encode(value[key]))
+    return kind.model_validate(value)
+
+
+@lru_cache(maxsize=256)
+def _contains_struct(kind: Any) -> bool:
+    return any(hasattr(each, "__struct_fields__") for each in _types_in(kind, set()))
+
+
+def _types_in(kind: Any, seen: set[int]) -> Iterator[object]:
+    """Yield `kind`, its type arguments, and the types of a pydantic model's fields, recursively."""
+    if id(kind) not in seen:
+        seen.add(id(kind))
+        yield kind
+        fields = getattr(kind, "model_fields", {}) if is_pydantic(kind) else {}
+        for each in (*get_args(kind), *(field.annotation for field in fields.values())):
+            yield from _types_in(each, seen)
